@@ -17,7 +17,7 @@ use wk_backends::datasource::{Datasource, pull};
 use wk_backends::endpoints::EndpointService;
 use wk_backends::hooks::{self, Back, Desk};
 use wk_backends::webhook::endpoint::Endpoint;
-use wk_backends::webhook::notices::{self, Lines, Me};
+use wk_backends::webhook::notices::{self, Me, Queues};
 use wk_backends::webhook::{self, Prepared};
 use wk_business::config::Config;
 use wk_business::conversations::Turns;
@@ -136,7 +136,7 @@ struct Parts {
     /// Reads rows of channels from the datasource. Taken when it is started.
     pulls: Mutex<Option<pull::PullWorker>>,
     /// Queues of notices for the backend. Taken when they are started.
-    lines: Mutex<Lines>,
+    queues: Mutex<Queues>,
     /// Listeners that are served from the admission on.
     public: Vec<Public>,
     manager: Option<TcpListener>,
@@ -153,7 +153,7 @@ impl Parts {
         let (gate, bounds, answers, verdicts) = (Gate::default(), Bounds::default(), Answers::default(), Verdicts::default());
         let links = open_links(context, &verdicts, &tasks, &edges);
         let outcomes = Outcomes::new(context.incarnation());
-        let (notices, lines) = notices::open(&config.webhook);
+        let (notices, queues) = notices::open(&config.webhook);
         let back = Back { links: links.clone(), verdicts };
         let (hooks, desk) = hooks::open(&context.config().hooks.before_send, back.clone(), &metrics).or_exit(Exit::BadConfig)?;
         let (pulls, line) = pull::open(&context.config().datasource, back, metrics.datasource_last.clone()).or_exit(Exit::BadConfig)?;
@@ -209,7 +209,7 @@ impl Parts {
             alerts,
             desk: Mutex::new(desk),
             pulls: Mutex::new(line),
-            lines: Mutex::new(lines),
+            queues: Mutex::new(queues),
             public,
             manager,
             edges,
@@ -324,9 +324,9 @@ async fn start(context: &Context, parts: &Parts, running: &mut Running) -> Resul
     }
     let me = Me { node: parts.config.node, incarnation: context.incarnation() };
     running.webhooks = Some(prepare_webhooks(context, parts, running, (&endpoints, me)).await);
-    let mut lines = std::mem::take(&mut *parts.lines.lock());
-    lines.bug = Bug::wanted(context.config());
-    lines.start(&endpoints, (&parts.data, me), webhook, &parts.metrics, (&running.notices_tasks, &running.notices_stop));
+    let mut queues = std::mem::take(&mut *parts.queues.lock());
+    queues.bug = Bug::wanted(context.config());
+    queues.start(&endpoints, (&parts.data, me), webhook, &parts.metrics, (&running.notices_tasks, &running.notices_stop));
     context.component(WEBHOOK).serving();
     if let Some(listener) = &parts.manager {
         let manager = routes::manager(parts.api.clone(), context.runtime_dir());

@@ -130,7 +130,7 @@ pub enum CloseReason {
     /// The peer closed or reset the connection.
     Peer,
     /// The client sent a DISCONNECT or a WebSocket CLOSE.
-    Farewell,
+    ClientClosed,
     /// Invalid bytes, or a frame at the wrong time.
     Malformed,
     /// No CONNECT, or no answer to it, in time.
@@ -185,7 +185,7 @@ impl CloseReason {
     /// All reasons, in the order of their numbers.
     pub const ALL: [Self; 16] = [
         Self::Peer,
-        Self::Farewell,
+        Self::ClientClosed,
         Self::Malformed,
         Self::Handshake,
         Self::Idle,

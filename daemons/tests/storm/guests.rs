@@ -13,7 +13,7 @@ use crate::plan::{Dice, Plan};
 use crate::scenarios::Run;
 
 /// (channel, sequence) of a message.
-type Place = (String, u64);
+type MessageKey = (String, u64);
 
 /// The plugin must have all messages within this time after the end of the load.
 const ARCHIVED_WITHIN: Duration = Duration::from_secs(60);
@@ -44,7 +44,7 @@ pub(crate) async fn run(run: &Run) -> anyhow::Result<()> {
 }
 
 /// Returns the places of all messages in the channels of the plan.
-async fn places(node: &Node, plan: &Plan) -> anyhow::Result<BTreeSet<Place>> {
+async fn places(node: &Node, plan: &Plan) -> anyhow::Result<BTreeSet<MessageKey>> {
     let (api, mut places) = (node.api().await?, BTreeSet::new());
     for (number, channel) in plan.channels.iter().enumerate() {
         let user = channel.someone();
@@ -62,7 +62,7 @@ fn pair(one: &str, other: &str) -> String {
 }
 
 /// Waits until the plugin has received all these messages.
-async fn archived(node: &Node, stored: &BTreeSet<Place>) -> anyhow::Result<()> {
+async fn archived(node: &Node, stored: &BTreeSet<MessageKey>) -> anyhow::Result<()> {
     let file = node.dir().join("plugins/plugindata/wk.plugin.archive/archive");
     let end = tokio::time::Instant::now() + ARCHIVED_WITHIN;
     let mut look = tokio::time::interval(Duration::from_millis(200));
@@ -74,8 +74,8 @@ async fn archived(node: &Node, stored: &BTreeSet<Place>) -> anyhow::Result<()> {
             let (channel, seq) = (words.next()?, words.next()?.parse().ok()?);
             Some((channel.split_once('@').map_or_else(|| channel.to_owned(), |(one, other)| pair(one, other)), seq))
         };
-        let told: BTreeSet<Place> = text.lines().filter_map(place).collect();
-        let missing: Vec<&Place> = stored.iter().filter(|place| !told.contains(place)).collect();
+        let told: BTreeSet<MessageKey> = text.lines().filter_map(place).collect();
+        let missing: Vec<&MessageKey> = stored.iter().filter(|place| !told.contains(place)).collect();
         if missing.is_empty() {
             crate::report::say(&format!("{} messages archived", stored.len()));
             return Ok(());

@@ -59,7 +59,7 @@ pub struct Intent {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-enum Line {
+enum LedgerLine {
     Head { version: u32, boot_id: String },
     Node(Box<NodeRecord>),
     Intent(Intent),
@@ -83,24 +83,24 @@ impl Saved {
     pub fn parse(text: &str, boot_id: &str) -> Option<Self> {
         let mut lines = text.lines().map_while(decode);
         match lines.next()? {
-            Line::Head { version, boot_id: theirs } if (OLDEST..=VERSION).contains(&version) && theirs == boot_id => {}
+            LedgerLine::Head { version, boot_id: theirs } if (OLDEST..=VERSION).contains(&version) && theirs == boot_id => {}
             _ => return None,
         }
         let mut saved = Self::default();
         let mut node = None;
         for line in lines {
             match line {
-                Line::Head { .. } => return None,
-                Line::Node(record) => node = Some(*record),
-                Line::Intent(intent) => saved.intents.push(intent),
-                Line::Instance { instance, start_time } => {
+                LedgerLine::Head { .. } => return None,
+                LedgerLine::Node(record) => node = Some(*record),
+                LedgerLine::Intent(intent) => saved.intents.push(intent),
+                LedgerLine::Instance { instance, start_time } => {
                     let spawned = |i: &Intent| i.name == instance.name.to_string() && i.generation <= instance.generation;
                     if instance.run.is_some() || !matches!(instance.rest, crate::table::Rest::Spawning) {
                         saved.intents.retain(|i| !spawned(i));
                     }
                     saved.instances.insert(instance.name, (*instance, start_time));
                 }
-                Line::Gone { name } => {
+                LedgerLine::Gone { name } => {
                     if let Ok(name) = name.parse::<InstanceName>() {
                         saved.instances.remove(&name);
                     }
@@ -118,7 +118,7 @@ pub fn boot_id() -> String {
 }
 
 /// Text of the lines, each after its checksum.
-fn encode<'a>(lines: impl IntoIterator<Item = &'a Line>) -> io::Result<String> {
+fn encode<'a>(lines: impl IntoIterator<Item = &'a LedgerLine>) -> io::Result<String> {
     let mut text = String::new();
     for line in lines {
         let json = serde_json::to_string(line)?;
@@ -127,7 +127,7 @@ fn encode<'a>(lines: impl IntoIterator<Item = &'a Line>) -> io::Result<String> {
     Ok(text)
 }
 
-fn decode(line: &str) -> Option<Line> {
+fn decode(line: &str) -> Option<LedgerLine> {
     let (sum, json) = line.split_once(' ')?;
     let sum = u64::from_str_radix(sum, 16).ok()?;
     if sum != fnv1a(json.as_bytes()) {
@@ -179,15 +179,15 @@ impl Ledger {
         if !self.written {
             return self.write();
         }
-        OpenOptions::new().append(true).open(&self.path)?.write_all(encode(&[Line::Intent(intent)])?.as_bytes())
+        OpenOptions::new().append(true).open(&self.path)?.write_all(encode(&[LedgerLine::Intent(intent)])?.as_bytes())
     }
 
     /// The whole record as text, for a new binary that receives it through a descriptor.
     pub fn text(&self) -> io::Result<String> {
-        let head = [Line::Head { version: VERSION, boot_id: boot_id() }, Line::Node(Box::new(self.said.node.clone()))];
+        let head = [LedgerLine::Head { version: VERSION, boot_id: boot_id() }, LedgerLine::Node(Box::new(self.said.node.clone()))];
         let instances = self.said.instances.values().cloned();
-        let instances = instances.map(|(instance, start_time)| Line::Instance { instance: Box::new(instance), start_time });
-        let intents = self.said.intents.iter().cloned().map(Line::Intent);
+        let instances = instances.map(|(instance, start_time)| LedgerLine::Instance { instance: Box::new(instance), start_time });
+        let intents = self.said.intents.iter().cloned().map(LedgerLine::Intent);
         encode(&head.into_iter().chain(instances).chain(intents).collect::<Vec<_>>())
     }
 
@@ -298,7 +298,7 @@ mod tests {
             let (push, started) = &saved.instances[&"worker.push@0".parse().unwrap()];
             assert!((push.generation, push.restarts) == (2, 1) && *started > 0, "version {version}");
         }
-        let next = encode(&[Line::Head { version: VERSION + 1, boot_id: BOOT.into() }]).unwrap();
+        let next = encode(&[LedgerLine::Head { version: VERSION + 1, boot_id: BOOT.into() }]).unwrap();
         assert_eq!(Saved::parse(&next, BOOT), None);
     }
 }

@@ -288,8 +288,8 @@ impl Admin for Child {
         Ok(Response::new(pb::RereadReply {}))
     }
 
-    async fn hops(&self, _: Request<pb::HopsRequest>) -> Result<Response<pb::HopsReply>, Status> {
-        Ok(Response::new(pb::HopsReply::default()))
+    async fn hops(&self, _: Request<pb::TraceRequest>) -> Result<Response<pb::TraceReply>, Status> {
+        Ok(Response::new(pb::TraceReply::default()))
     }
 
     async fn set_log_filter(&self, _: Request<pb::SetLogFilterRequest>) -> Result<Response<pb::SetLogFilterReply>, Status> {

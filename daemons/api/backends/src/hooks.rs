@@ -1,6 +1,6 @@
 //! `hooks.beforeSend`: the backend decides for each message whether it may be sent (`docs/protocol/webhooks.md` §7).
 //!
-//! Channel workers ask. [`Desk`] batches their questions into requests. [`letter`] encodes the requests and reads the answers. [`breaker`] is a
+//! Channel workers ask. [`Desk`] batches their questions into requests. [`mod@format`] encodes the requests and reads the answers. [`breaker`] is a
 //! circuit breaker, so that a backend that is down does not delay every message.
 //!
 //! Invariants
@@ -10,7 +10,7 @@
 
 mod backend;
 mod breaker;
-mod letter;
+mod format;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ use crate::limits::{HOOK_MARGIN, HOOK_MESSAGES_MAX, HOOK_POSTS_MAX, HOOK_QUESTIO
 use crate::webhook::sender::SenderError;
 use backend::Backend;
 use breaker::{Breaker, May};
-use letter::Said;
+use format::Decision;
 
 /// Error in the configuration of the hook.
 #[derive(Debug, thiserror::Error)]
@@ -111,8 +111,8 @@ pub fn open(config: &BeforeSend, back: Back, metrics: &ApiMetrics) -> Result<(Ho
     let backend = Backend::new(checked("hooks.beforeSend.url", &config.url)?, config.timeout, &keys, metrics.hook_last.clone())?;
     let (desk, incoming) = mpsc::channel(HOOK_QUESTIONS_MAX);
     let silence = match config.on_timeout {
-        OnTimeout::Allow => Said::Allow,
-        OnTimeout::Refuse => Said::Refuse(Reason::SYSTEM_ERROR),
+        OnTimeout::Allow => Decision::Allow,
+        OnTimeout::Refuse => Decision::Refuse(Reason::SYSTEM_ERROR),
     };
     let task = Desk {
         backend: Arc::new(backend),
@@ -128,7 +128,7 @@ pub fn open(config: &BeforeSend, back: Back, metrics: &ApiMetrics) -> Result<(Ho
 }
 
 /// Result of a finished request: its questions, each with the backend's answer.
-type Done = Vec<(Asker, Option<Said>)>;
+type Done = Vec<(Asker, Option<Decision>)>;
 
 /// Sends the questions to the backend.
 #[derive(Debug)]
@@ -139,7 +139,7 @@ pub struct Desk {
     posts: JoinSet<Done>,
     breaker: Breaker,
     /// Decision about a message for which the backend gives no answer (`onTimeout`).
-    silence: Said,
+    silence: Decision,
     back: Back,
     metrics: ApiMetrics,
 }
@@ -205,7 +205,7 @@ impl Desk {
                 questions
                     .iter()
                     .zip(&said)
-                    .filter(|(_, said)| matches!(said, Some(Said::Refuse(_))))
+                    .filter(|(_, said)| matches!(said, Some(Decision::Refuse(_))))
                     .for_each(|(question, _)| question.note());
                 questions.into_iter().map(|question| question.asker).zip(said).collect()
             });
@@ -228,13 +228,13 @@ impl Desk {
     }
 
     /// Sends the backend's answer to a worker. `None`: there was no answer.
-    fn answer(&self, asker: Asker, said: Option<Said>) {
+    fn answer(&self, asker: Asker, said: Option<Decision>) {
         let answered = said.is_some();
         let said = said.unwrap_or_else(|| self.silence.clone());
         let (answer, verdict) = match &said {
-            Said::Allow => (Answer::Allow, Verdict::Allowed),
-            Said::Refuse(reason) => (Answer::Refuse(*reason), Verdict::Refused),
-            Said::Change(payload) => (Answer::Change(payload), Verdict::Changed),
+            Decision::Allow => (Answer::Allow, Verdict::Allowed),
+            Decision::Refuse(reason) => (Answer::Refuse(*reason), Verdict::Refused),
+            Decision::Change(payload) => (Answer::Change(payload), Verdict::Changed),
         };
         self.metrics.judged(if answered { verdict } else { Verdict::Unanswered });
         self.back.verdicts.tell(&self.back.links, asker, answer);

@@ -86,10 +86,10 @@ type Failures = BTreeMap<String, u32>;
 
 /// All erasures of this node. Clones share them.
 #[derive(Debug, Clone)]
-pub struct Erasures(Arc<Parts>);
+pub struct Erasures(Arc<Inner>);
 
 #[derive(Debug)]
-struct Parts {
+struct Inner {
     folder: PathBuf,
     /// Held while a request looks for a record and creates one.
     asking: Mutex<()>,
@@ -102,7 +102,7 @@ impl Erasures {
     /// Opens the erasures in a data folder.
     pub fn of(data: &std::path::Path) -> Self {
         let folder = data.join("api").join("erased");
-        Self(Arc::new(Parts { folder, asking: Mutex::default(), wake: Notify::new(), steps: watch::Sender::default() }))
+        Self(Arc::new(Inner { folder, asking: Mutex::default(), wake: Notify::new(), steps: watch::Sender::default() }))
     }
 
     fn path(&self, uid: &str) -> PathBuf {

@@ -40,7 +40,7 @@ impl Range {
 
 /// The page that a request asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Page {
+struct HistoryRange {
     start: u64,
     end: u64,
     /// Requested limit, at most [`SYNC_LIMIT_MAX`]. The meaning of 0 depends on the mode.
@@ -48,7 +48,7 @@ struct Page {
     up: bool,
 }
 
-impl Page {
+impl HistoryRange {
     fn of(request: &MessageSync) -> Self {
         let limit = request.limit.min(i64::try_from(SYNC_LIMIT_MAX).unwrap_or(i64::MAX));
         Self { start: request.start_message_seq, end: request.end_message_seq, limit, up: request.pull_mode == 1 }
@@ -115,7 +115,7 @@ pub async fn sync(node: &dyn Node, request: MessageSync) -> Result<SyncedMessage
 
 /// Like [`sync`], without the messages that the reader has deleted.
 pub async fn sync_view(node: &dyn Node, request: MessageSync, View { channel, deleted }: &View) -> Result<SyncedMessages, ApiError> {
-    let page = Page::of(&request);
+    let page = HistoryRange::of(&request);
     let read = async {
         // Read both in parallel. For most users `end` is 0, so the page need not be read again.
         let end = beginnings::of_one(node, &request.login_uid, channel);
@@ -230,7 +230,7 @@ async fn last_seq(node: &dyn Node, channel: &ChannelKey) -> Result<u64, NodeErro
 }
 
 /// Reads the messages of a page in ascending order. Also returns whether the answer was cut. Messages up to `end` are hidden from the reader.
-async fn read_page(node: &dyn Node, channel: &ChannelKey, page: Page, end: u32) -> Result<(Vec<MessageResp>, bool), NodeError> {
+async fn read_page(node: &dyn Node, channel: &ChannelKey, page: HistoryRange, end: u32) -> Result<(Vec<MessageResp>, bool), NodeError> {
     let Some(range) = page.range() else { return Ok((Vec::new(), false)) };
     let (messages, cut) = read_behind(node, channel, range, end).await?;
     let Some((near, beyond)) = page.beyond(range, &messages) else { return Ok((messages, cut)) };

@@ -42,10 +42,10 @@ pub use source::Source;
 
 /// Sends alerts to the configured receivers. Clones share the state.
 #[derive(Debug, Clone)]
-pub struct Alerts(Arc<Parts>);
+pub struct Alerts(Arc<Inner>);
 
 #[derive(Debug)]
-struct Parts {
+struct Inner {
     receivers: Vec<Receiver>,
     /// Problems shorter than this are not reported.
     after: Duration,
@@ -92,7 +92,7 @@ impl Alerts {
             Language::Chinese => Lang::Chinese,
         };
         let receiver = |settings: &AlertReceiver| Receiver { settings: settings.clone(), state: Mutex::default() };
-        Self(Arc::new(Parts {
+        Self(Arc::new(Inner {
             receivers: settings.receivers.iter().map(receiver).collect(),
             after: settings.after,
             sender: Sender::new(t, config),
@@ -120,7 +120,7 @@ impl Alerts {
     }
 }
 
-impl Parts {
+impl Inner {
     async fn watch(&self, source: &Source) {
         let mut tick = interval(self.after.min(PAST_EVERY));
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -69,7 +69,7 @@ texts! {
 
 #[derive(Template)]
 #[template(path = "demo.html")]
-struct Page<'a> {
+struct DemoPage<'a> {
     t: Words,
     look: &'a Look,
     /// Addresses of the gateway for pages without and with TLS. Empty: the page uses the relay on this port.
@@ -81,7 +81,7 @@ struct Page<'a> {
     kill: bool,
 }
 
-impl Page<'_> {
+impl DemoPage<'_> {
     fn file(&self, name: &str) -> String {
         format!("/chatdemo/assets/{:x}/{name}", version())
     }
@@ -120,7 +120,7 @@ pub(super) async fn show(State(demo): State<Demo>, request: Request<axum::body::
     let (api, is_near) = (&config.shown.api_url, host.is_some_and(|host| host == "localhost" || host.starts_with("127.")));
     let is_open = !config.release && config.manager_token.is_empty() && (is_near || !api.contains("//127."));
     let docs = if is_open { format!("{api}/docs/") } else { String::new() };
-    let page = Page { t: Words(look.t), look: &look, ws: &ws, wss, manager: &manager, docs: &docs, kill: demo.config.kill };
+    let page = DemoPage { t: Words(look.t), look: &look, ws: &ws, wss, manager: &manager, docs: &docs, kill: demo.config.kill };
     let mut response = html(page.render());
     if let Ok(policy) = HeaderValue::try_from(policy) {
         response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, policy);

@@ -173,7 +173,7 @@ fn barred(row: &pb::ChannelInfoRow) -> Described<'static> {
 }
 
 /// Page of a list: ids with their channel types or device flags, sorted by their distance from the start of the page.
-struct Found {
+struct NamesPage {
     names: Vec<(String, u8)>,
     /// Position of the last entry.
     last: i64,
@@ -206,7 +206,7 @@ impl Ages {
             _ => return Err(Refusal::rejected("rows of this table have no age")),
         };
         let table = keys::table_of(listed);
-        let Found { names, last: beside, total, more } = self.page(db, listed, request)?;
+        let NamesPage { names, last: beside, total, more } = self.page(db, listed, request)?;
         let named = |(id, sub): (String, u8)| pb::RowKey { table: table.map_or(0, Into::into), id, sub: sub.into() };
         let wanted: Vec<pb::RowKey> = names.into_iter().map(named).collect();
         let stored = match table {
@@ -244,7 +244,7 @@ impl Ages {
         }
     }
 
-    fn page(&self, db: &DataDb, listed: Listed, request: &pb::NewestRequest) -> Result<Found, Refusal> {
+    fn page(&self, db: &DataDb, listed: Listed, request: &pb::NewestRequest) -> Result<NamesPage, Refusal> {
         let limit = usize::try_from(request.limit).ok().filter(|_| (1..=ROWS_MAX).contains(&request.limit));
         let (page, limit) = (request.page.unwrap_or_default(), limit.ok_or_else(|| Refusal::rejected("limit is out of range"))?);
         let mut lists = self.lists.lock();
@@ -277,7 +277,7 @@ impl Ages {
             known.entries.get(*n).map(|entry| (known.id(entry).to_owned(), entry.sub))
         };
         let last = kept.iter().take(limit).next_back().map_or(0, |(distance, ..)| if page.newer { *distance } else { -distance });
-        Ok(Found { names: kept.iter().take(limit).filter_map(name).collect(), last, total, more: kept.len() > limit })
+        Ok(NamesPage { names: kept.iter().take(limit).filter_map(name).collect(), last, total, more: kept.len() > limit })
     }
 }
 

@@ -21,7 +21,7 @@ use crate::limits::{NEWEST_CHANNELS_MAX, SORTED_TIME};
 use crate::shard::keys;
 
 /// Time, id and type: the sort order of an answer.
-type Place = (Reverse<i64>, String, u32);
+type SortKey = (Reverse<i64>, String, u32);
 
 /// Channels without duplicates. The request has their id prefix, their type, and the start of the page.
 ///
@@ -37,15 +37,15 @@ pub fn latest(db: &DataDb, ages: &Ages, request: &pb::ChannelsRequest) -> Result
 }
 
 /// Page that is being built.
-struct Page {
-    after: Option<Place>,
+struct NewestChannels {
+    after: Option<SortKey>,
     limit: usize,
-    kept: BTreeMap<Place, ()>,
+    kept: BTreeMap<SortKey, ()>,
     /// More channels follow.
     more: bool,
 }
 
-impl Page {
+impl NewestChannels {
     fn of(request: &pb::ChannelsRequest, limit: usize) -> Self {
         Self { after: decode(&request.after), limit, kept: BTreeMap::new(), more: false }
     }
@@ -56,8 +56,8 @@ impl Page {
     }
 
     fn offer(&mut self, time: i64, id: &str, kind: u32, is_new: impl Fn() -> Result<bool, StoreError>) -> Result<(), Refusal> {
-        let before = |place: &Place| (Reverse(time), id, kind) < (place.0, place.1.as_str(), place.2);
-        let is_shown = |place: &Place| (Reverse(time), id, kind) <= (place.0, place.1.as_str(), place.2);
+        let before = |place: &SortKey| (Reverse(time), id, kind) < (place.0, place.1.as_str(), place.2);
+        let is_shown = |place: &SortKey| (Reverse(time), id, kind) <= (place.0, place.1.as_str(), place.2);
         if self.after.as_ref().is_some_and(is_shown) {
             return Ok(());
         }
@@ -102,7 +102,7 @@ fn logs(
 }
 
 fn of_few(db: &DataDb, request: &pb::ChannelsRequest, buckets: &Buckets, limit: usize, most: usize) -> Result<pb::ChannelsReply, Refusal> {
-    let (mut page, mut looked) = (Page::of(request, limit), 0);
+    let (mut page, mut looked) = (NewestChannels::of(request, limit), 0);
     let mut look = || {
         looked += 1;
         if looked > most { Err(Refusal::too_large("there are too many channels to sort them by time: ask for them by id")) } else { Ok(()) }
@@ -135,7 +135,7 @@ fn of_all(
     buckets: &Buckets,
     limit: usize,
 ) -> Result<pb::ChannelsReply, Refusal> {
-    let (mut page, mut of_demo) = (Page::of(request, limit), 0);
+    let (mut page, mut of_demo) = (NewestChannels::of(request, limit), 0);
     let fits = |kind: u8| [0, u32::from(kind)].contains(&request.r#type);
     let is_left_out = |id: &str| request.without_demo && is_of_demo(id);
     let all = (0..BUCKETS).filter_map(Bucket::from_index).zip(lists.0.iter().zip(lists.1));
@@ -185,11 +185,11 @@ fn shape() -> StoreError {
     StoreError::Shape { what: "key of a channel" }
 }
 
-fn encode((Reverse(time), id, kind): &Place) -> Vec<u8> {
+fn encode((Reverse(time), id, kind): &SortKey) -> Vec<u8> {
     [&time.to_be_bytes()[..], &kind.to_be_bytes(), id.as_bytes()].concat()
 }
 
-fn decode(bytes: &[u8]) -> Option<Place> {
+fn decode(bytes: &[u8]) -> Option<SortKey> {
     let (time, rest) = bytes.split_first_chunk()?;
     let (kind, id) = rest.split_first_chunk()?;
     Some((Reverse(i64::from_be_bytes(*time)), String::from_utf8_lossy(id).into_owned(), u32::from_be_bytes(*kind)))

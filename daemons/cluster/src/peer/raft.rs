@@ -47,7 +47,7 @@ struct Inner {
 }
 
 /// One request, or one append stream.
-struct Line {
+struct Exchange {
     caller: Caller,
     kind: u8,
     stream: u32,
@@ -56,11 +56,11 @@ struct Line {
 }
 
 impl Caller {
-    fn begin(&self, kind: u8, group: GroupId, answers_max: usize) -> Line {
+    fn begin(&self, kind: u8, group: GroupId, answers_max: usize) -> Exchange {
         let stream = self.inner.next.fetch_add(1, Ordering::Relaxed);
         let (sender, answers) = mpsc::channel(answers_max);
         self.inner.waiting.lock().insert(stream, sender);
-        Line { caller: self.clone(), kind, stream, group, answers }
+        Exchange { caller: self.clone(), kind, stream, group, answers }
     }
 
     /// Passes answers to their requests until the connection ends.
@@ -77,7 +77,7 @@ impl Caller {
     }
 }
 
-impl Line {
+impl Exchange {
     async fn send(&self, body: Bytes) -> Result<(), NetworkError> {
         let frame = Frame { kind: self.kind, stream: self.stream, group: self.group, body };
         self.caller.inner.out.send(frame).await.map_err(|_| NetworkError::Lost)
@@ -88,7 +88,7 @@ impl Line {
     }
 }
 
-impl Drop for Line {
+impl Drop for Exchange {
     fn drop(&mut self) {
         let Inner { out, waiting, runtime, .. } = &*self.caller.inner;
         waiting.lock().remove(&self.stream);
@@ -232,7 +232,7 @@ pub(super) async fn ask_to_join(shared: &Arc<Shared>, address: &str, request: pb
 
 /// Append stream.
 struct Appending {
-    line: Line,
+    line: Exchange,
     /// Frames still to be sent. `None`: all were sent.
     frames: Option<Frames>,
     unanswered: usize,

@@ -144,7 +144,7 @@ impl Removal {
         let mut messages = 0;
         loop {
             let (db, asked) = (self.shards.db().clone(), request.clone());
-            let found = self.readers.read(move || Found::of(&db, &asked)).await?;
+            let found = self.readers.read(move || Deletion::of(&db, &asked)).await?;
             if !found.messages.is_empty() {
                 let id = &found.channel.id;
                 let bucket = crate::shard::keys::bucket(id);
@@ -175,7 +175,7 @@ fn below(db: &DataDb, request: pb::ClearRequest, now_s: i64) -> Result<Option<Du
 }
 
 /// Messages that a request wants to delete.
-struct Found {
+struct Deletion {
     channel: pb::ChannelRef,
     /// Sequence number and id of each message.
     messages: Vec<(u64, i64)>,
@@ -186,7 +186,7 @@ struct Found {
     done: usize,
 }
 
-impl Found {
+impl Deletion {
     fn of(db: &DataDb, request: &pb::FindRequest) -> Result<Self, Refusal> {
         let reply = browse::find(db, request)?;
         let rows = Stored::read_all(&reply.records).map_err(|_| StoreError::Shape { what: "message row" })?;

@@ -51,7 +51,7 @@ impl Conn {
             }
             ClientFrame::Sub(sub) => self.sub(sub, None, cx),
             ClientFrame::Event(event) => self.event(event.kind, cx),
-            ClientFrame::Disconnect(_) => return Err(End::after_flush(CloseReason::Farewell)),
+            ClientFrame::Disconnect(_) => return Err(End::after_flush(CloseReason::ClientClosed)),
             ClientFrame::Connect(_) | ClientFrame::Ignored(_) => {}
         }
         Ok(())

@@ -212,8 +212,8 @@ impl Slot {
         let sealed = conn.tls.as_ref().map(|tls| tls.waiting()).unwrap_or_default();
         let mut output = [unsent, sealed, out.as_slice()].concat();
         let tls = self.pack_session(&mut output);
-        let farewell = Ending { end: End::after_flush(CloseReason::Stopping), half_closed: false, cancelled: false };
-        let end = ending.or(tls.as_ref().map(|_| farewell)).map(|Ending { end: End { reason, flush }, half_closed, cancelled: _ }| {
+        let stopping = Ending { end: End::after_flush(CloseReason::Stopping), half_closed: false, cancelled: false };
+        let end = ending.or(tls.as_ref().map(|_| stopping)).map(|Ending { end: End { reason, flush }, half_closed, cancelled: _ }| {
             pb::EndState { reason: u32::try_from(reason.index()).unwrap_or(0), flush, half_closed }
         });
         pb::ClientState { socket: socket.as_raw_fd(), output: output.into(), end, client: *client, eof: *eof, tls, ..conn.pack() }

@@ -107,7 +107,7 @@ impl Conn {
             }
             Method::Disconnect(_) => {
                 self.answer(id, cx, results::empty);
-                Err(End::after_flush(CloseReason::Farewell))
+                Err(End::after_flush(CloseReason::ClientClosed))
             }
             Method::Subscribe(sub) | Method::Unsubscribe(sub) => {
                 self.sub(sub, id, cx);

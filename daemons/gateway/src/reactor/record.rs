@@ -75,7 +75,7 @@ impl Records {
     pub(super) fn pack(&self) -> pb::TlsState {
         let Self { cipher, received, sent } = self;
         let (received, sent) = (Some(received.pack()), Some(sent.pack()));
-        pb::TlsState { tls13: self.sent.tls13, cipher: (*cipher).into(), received, sent, input: Bytes::new(), farewell_bytes: 0 }
+        pb::TlsState { tls13: self.sent.tls13, cipher: (*cipher).into(), received, sent, input: Bytes::new(), closing_bytes: 0 }
     }
 
     /// Restores a session; `None`: this program does not know its kind.

@@ -190,7 +190,7 @@ impl Conn {
                 ws::put_head(cx.out, Opcode::Pong, payload.len());
                 cx.out.extend_from_slice(payload);
             }
-            Piece::Close => return Err(End::after_flush(CloseReason::Farewell)),
+            Piece::Close => return Err(End::after_flush(CloseReason::ClientClosed)),
         }
         Ok(self.stage != Stage::Ended)
     }

@@ -48,13 +48,13 @@ fn an_end_is_told_while_its_socket_is_open(on: Reactor) {
     };
     let (mut client, _) = logged_in(&rig);
     client.send(&[0x90, 3, 0, 0, 0]);
-    told(client, CloseReason::Farewell);
+    told(client, CloseReason::ClientClosed);
     let mut client = over_ws(&rig, 1, json);
     client.send(&ws_frame(true, 1, br#"{"method":"disconnect"}"#));
-    told(client, CloseReason::Farewell);
+    told(client, CloseReason::ClientClosed);
     let mut client = over_ws(&rig, 2, &connect_frame("ann"));
     client.send(&ws_frame(true, 8, &[0x03, 0xe8]));
-    told(client, CloseReason::Farewell);
+    told(client, CloseReason::ClientClosed);
     let mut client = over_ws(&rig, 2, &connect_frame("ann"));
     client.send(&[0x82, 0x01, 0x70]);
     told(client, CloseReason::Malformed);

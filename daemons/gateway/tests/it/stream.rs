@@ -61,7 +61,7 @@ fn login_send_receive_ping_and_goodbye(on: Reactor) {
     assert_eq!((ack.message_id, ack.message_seq, ack.conn), (5, 6, login.at.conn));
     client.send(&[0x90, 3, 0, 0, 0]);
     assert!(client.clean_rest().is_empty());
-    assert_eq!(rig.closed_reason(), CloseReason::Farewell);
+    assert_eq!(rig.closed_reason(), CloseReason::ClientClosed);
     rig.stop();
 }
 
@@ -168,7 +168,7 @@ fn a_client_that_finishes_first_still_gets_what_was_written(on: Reactor) {
     client.finish();
     assert_eq!(client.json()["id"], "d");
     assert!(client.clean_rest().is_empty());
-    assert_eq!(rig.closed_reason(), CloseReason::Farewell);
+    assert_eq!(rig.closed_reason(), CloseReason::ClientClosed);
     // Output that was already in flight.
     let (mut client, login) = logged_in(&rig, "ann");
     rig.write(login.at, vec![0x50; 7 << 20]);

@@ -70,7 +70,7 @@ fn one_frame_per_message_out_and_any_cut_in(on: Reactor) {
     client.send(&ws_frame(true, 8, &[0x03, 0xe8]));
     assert_eq!(client.ws(), (8, vec![0x03, 0xe8]));
     assert!(client.clean_rest().is_empty());
-    assert_eq!(rig.closed_reason(), CloseReason::Farewell);
+    assert_eq!(rig.closed_reason(), CloseReason::ClientClosed);
     rig.stop();
 }
 

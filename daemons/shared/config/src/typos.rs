@@ -49,7 +49,7 @@ pub(crate) fn find(text: &str, words: impl FnOnce() -> Words) -> (Vec<Typo>, Str
     let (mut typos, mut whole) = (Vec::new(), String::with_capacity(text.len()));
     let words = std::cell::LazyCell::new(words);
     for (line, number) in text.lines().zip(1..) {
-        let meant = Line::read(line).filter(|read| !read.faults.is_empty() && words.has(read.key, read.value.is_empty()));
+        let meant = KeyLine::read(line).filter(|read| !read.faults.is_empty() && words.has(read.key, read.value.is_empty()));
         match meant {
             Some(read) => {
                 whole.push_str(&read.meant(false));
@@ -75,7 +75,7 @@ fn told(faults: &[String]) -> String {
 }
 
 /// A line with a key.
-struct Line<'a> {
+struct KeyLine<'a> {
     /// Number of spaces before the key.
     indent: usize,
     key: &'a str,
@@ -85,7 +85,7 @@ struct Line<'a> {
     faults: Vec<String>,
 }
 
-impl<'a> Line<'a> {
+impl<'a> KeyLine<'a> {
     /// Parses a line. `None`: it has no key.
     fn read(line: &'a str) -> Option<Self> {
         let body = line.trim_start_matches(is_blank);

@@ -78,8 +78,8 @@ impl Admin for AdminService {
         Ok(Response::new(pb::RereadReply {}))
     }
 
-    async fn hops(&self, request: Request<pb::HopsRequest>) -> Result<Response<pb::HopsReply>, Status> {
-        let hop = |entry: trace::Entry| pb::Hop { step: entry.step.into(), at_us: entry.at_us, number: entry.number.into() };
+    async fn hops(&self, request: Request<pb::TraceRequest>) -> Result<Response<pb::TraceReply>, Status> {
+        let encode = |entry: trace::Entry| pb::TraceEntry { step: entry.step.into(), at_us: entry.at_us, number: entry.number.into() };
         let refused = |(message_id, whose): (_, trace::Whose)| pb::RefusedMessage {
             message_id,
             from_uid: whose.uid,
@@ -90,9 +90,9 @@ impl Admin for AdminService {
             by: whose.by,
         };
         let id = request.get_ref().message_id;
-        Ok(Response::new(pb::HopsReply {
+        Ok(Response::new(pb::TraceReply {
             on: trace::is_on(),
-            hops: trace::of(id).into_iter().map(hop).collect(),
+            entries: trace::of(id).into_iter().map(encode).collect(),
             refused: trace::whose(id).into_iter().map(refused).collect(),
         }))
     }

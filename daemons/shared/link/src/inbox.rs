@@ -44,7 +44,7 @@ pub enum Owes {
 
 /// State of a received position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum PositionState {
     /// Settled, or a position without an item.
     Done,
     /// An item that is not settled.
@@ -79,7 +79,7 @@ pub struct Inbox {
     /// Position of `open[0]`. All lower positions are settled.
     base: Position,
     /// States of the positions from `base` on.
-    open: VecDeque<Place>,
+    open: VecDeque<PositionState>,
     open_count: u64,
     /// Positions settled since the last report, as ranges (first, count).
     fresh: Vec<(Position, u64)>,
@@ -129,7 +129,7 @@ impl Inbox {
             self.fresh.push((first, settled));
         }
         for (position, open) in (self.base..).zip(&self.open) {
-            if position >= first && *open == Place::Done {
+            if position >= first && *open == PositionState::Done {
                 push_range(&mut self.fresh, position);
             }
         }
@@ -155,7 +155,7 @@ impl Inbox {
             self.hurry |= flags & FLAG_CONFIRM != 0;
             if item.position > self.received {
                 self.skip_to(item.position - 1);
-                self.open.push_back(if flags & FLAG_AWAITED == 0 { Place::Open } else { Place::Awaited });
+                self.open.push_back(if flags & FLAG_AWAITED == 0 { PositionState::Open } else { PositionState::Awaited });
                 self.open_count += 1;
                 self.received = item.position;
                 new.push(item);
@@ -173,7 +173,7 @@ impl Inbox {
             self.base = self.received + 1;
         }
         while self.received < last {
-            self.open.push_back(Place::Done);
+            self.open.push_back(PositionState::Done);
             self.received += 1;
         }
     }
@@ -210,16 +210,16 @@ impl Inbox {
     fn close(&mut self, position: Position) -> bool {
         let Some(index) = position.checked_sub(self.base).and_then(|i| usize::try_from(i).ok()) else { return false };
         match self.open.get_mut(index) {
-            Some(open) if *open != Place::Done => {
-                self.hurry |= *open == Place::Awaited;
-                *open = Place::Done;
+            Some(open) if *open != PositionState::Done => {
+                self.hurry |= *open == PositionState::Awaited;
+                *open = PositionState::Done;
             }
             _ => return false,
         }
         self.open_count -= 1;
         self.fresh_count += 1;
         push_range(&mut self.fresh, position);
-        while self.open.front() == Some(&Place::Done) {
+        while self.open.front() == Some(&PositionState::Done) {
             self.open.pop_front();
             self.base += 1;
         }
@@ -251,10 +251,10 @@ impl Inbox {
     pub(crate) fn pack(&self) -> pb::InboxState {
         let Self { received, base, open, open_count: _, fresh: _, fresh_count: _, failed, fresh_failed: _, dirty: _, hurry: _, greeted: _ } =
             self;
-        let place = |place: &Place| match place {
-            Place::Done => 0,
-            Place::Open => 1,
-            Place::Awaited => 2,
+        let place = |place: &PositionState| match place {
+            PositionState::Done => 0,
+            PositionState::Open => 1,
+            PositionState::Awaited => 2,
         };
         let places = open.iter().map(place).collect::<Vec<u8>>().into();
         pb::InboxState { received: *received, first: *base, places, failed: failed.iter().copied().collect(), ..Default::default() }
@@ -263,18 +263,18 @@ impl Inbox {
     /// Restores the state after a handover. [`Inbox::on_hello`] must be called first. `None`: the state is invalid.
     pub(crate) fn unpack(state: &pb::InboxState) -> Option<Self> {
         let place = |place: &u8| match place {
-            0 => Some(Place::Done),
-            1 => Some(Place::Open),
-            2 => Some(Place::Awaited),
+            0 => Some(PositionState::Done),
+            1 => Some(PositionState::Open),
+            2 => Some(PositionState::Awaited),
             _ => None,
         };
-        let open = state.places.iter().map(place).collect::<Option<VecDeque<Place>>>()?;
+        let open = state.places.iter().map(place).collect::<Option<VecDeque<PositionState>>>()?;
         // The first position of an inbox without a sender is 0.
         let behind = state.first.max(1).checked_add(open.len() as u64)?;
         (state.received.checked_add(1)? == behind).then(|| Self {
             received: state.received,
             base: state.first,
-            open_count: open.iter().filter(|place| **place != Place::Done).count() as u64,
+            open_count: open.iter().filter(|place| **place != PositionState::Done).count() as u64,
             open,
             failed: state.failed.iter().copied().collect(),
             greeted: true,

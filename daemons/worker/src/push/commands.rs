@@ -67,15 +67,15 @@ impl Given {
 }
 
 /// User and log.
-type Place = (Arc<str>, Arc<ChannelKey>);
+type CursorKey = (Arc<str>, Arc<ChannelKey>);
 
 /// Positions to write to the cluster.
-pub type Unwritten = Vec<(Place, u32)>;
+pub type Unwritten = Vec<(CursorKey, u32)>;
 
 /// Confirmed positions that are not written yet.
 #[derive(Debug, Default)]
 pub struct Confirmed {
-    positions: HashMap<Place, u32>,
+    positions: HashMap<CursorKey, u32>,
     /// Time of the next write; 0: not set yet. Unit: monotonic ms.
     due_ms: u64,
 }
@@ -86,7 +86,7 @@ impl Confirmed {
         self.raise((Arc::clone(uid), command.log), command.seq);
     }
 
-    fn raise(&mut self, place: Place, seq: u32) {
+    fn raise(&mut self, place: CursorKey, seq: u32) {
         if self.positions.len() < CONFIRMED_MAX || self.positions.contains_key(&place) {
             let position = self.positions.entry(place).or_default();
             *position = (*position).max(seq);
@@ -117,7 +117,7 @@ impl Confirmed {
 }
 
 /// Command that moves the position in a conversation. A user who has left the channel does not get the conversation back.
-pub fn change(((uid, log), seq): &(Place, u32)) -> pb::Command {
+pub fn change(((uid, log), seq): &(CursorKey, u32)) -> pb::Command {
     let channel = pb::ChannelRef { id: base_id(&log.id).to_owned(), r#type: u32::from(log.kind.0) };
     let positions = match rules::of_log(&log.id) {
         Kinds::Commands => pb::ConversationChange { commands: Some(*seq), ..pb::ConversationChange::default() },

@@ -22,7 +22,7 @@ const NAMED: &[&str] = &[".rs", ".md", ".proto", ".yaml", ".sh"];
 
 /// Possible targets in a page.
 #[derive(Default)]
-struct Page {
+struct Targets {
     /// Numbers of its chapters.
     chapters: BTreeSet<String>,
     /// Anchors of its headings, as in links.
@@ -30,7 +30,7 @@ struct Page {
 }
 
 /// Pages by path.
-type Pages<'a> = BTreeMap<&'a str, Page>;
+type Pages<'a> = BTreeMap<&'a str, Targets>;
 
 /// Text in which a chapter is looked up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +43,7 @@ enum Book<'a> {
 
 /// Checks all references in the tree. `files` are those of [`KINDS`].
 pub(crate) fn check(root: &Path, files: &[Source]) -> anyhow::Result<()> {
-    let pages: Pages<'_> = files.iter().filter(|f| f.path.ends_with(".md")).map(|f| (f.path.as_str(), Page::of(&f.text))).collect();
+    let pages: Pages<'_> = files.iter().filter(|f| f.path.ends_with(".md")).map(|f| (f.path.as_str(), Targets::of(&f.text))).collect();
     let mut problems = Vec::new();
     for file in files {
         let mut last = "";
@@ -64,7 +64,7 @@ pub(crate) fn check(root: &Path, files: &[Source]) -> anyhow::Result<()> {
     verdict(problems)
 }
 
-impl Page {
+impl Targets {
     fn of(text: &str) -> Self {
         let mut page = Self::default();
         for (_, line) in prose(text).filter(|(_, line)| line.starts_with('#')) {

@@ -23,12 +23,12 @@ use super::letters::Again;
 /// The gRPC service. Clones share it. It answers `NotReady` until the endpoints are set.
 #[derive(Clone, Default)]
 pub struct EndpointService {
-    parts: Arc<OnceLock<Parts>>,
+    parts: Arc<OnceLock<Running>>,
     /// Ledger for the actions of operators. `None`: the manager's pages write them, with the name of the operator.
     ledger: Option<Ledger>,
 }
 
-struct Parts {
+struct Running {
     endpoints: Arc<dyn Endpoints>,
     letters: Arc<dyn Letters>,
 }
@@ -42,7 +42,7 @@ impl std::fmt::Debug for EndpointService {
 impl EndpointService {
     /// Sets the endpoints, so that calls are answered. Only the first call has an effect.
     pub fn ready(&self, endpoints: Arc<dyn Endpoints>, letters: Arc<dyn Letters>) {
-        self.parts.get_or_init(|| Parts { endpoints, letters });
+        self.parts.get_or_init(|| Running { endpoints, letters });
     }
 
     /// Creates the service for the link socket, which `wkctl` calls.
@@ -61,12 +61,12 @@ impl EndpointService {
         }
     }
 
-    fn parts(&self) -> Result<&Parts, Status> {
+    fn parts(&self) -> Result<&Running, Status> {
         self.parts.get().ok_or_else(|| with_code(Code::NotReady, "the api is starting"))
     }
 
     /// Returns the parts, if the endpoint exists.
-    fn of(&self, name: &str) -> Result<&Parts, Status> {
+    fn of(&self, name: &str) -> Result<&Running, Status> {
         let parts = self.parts()?;
         let names = parts.endpoints.names();
         match names.as_slice() {

@@ -13,7 +13,7 @@ use wk_rpc::clock::unix_ms;
 use wk_telemetry::RateLimited;
 
 use super::Question;
-use super::letter::{self, Fault, Said};
+use super::format::{self, Decision, Fault};
 use crate::limits::{HOOK_ANSWER_BYTES_MAX, HOOK_PAUSE};
 use crate::webhook::sender::{Post, SenderError, client};
 use crate::webhook::signature::Signer;
@@ -38,7 +38,7 @@ impl Backend {
     }
 
     /// Asks about messages, and returns one answer for each. `None`: there was no answer in time.
-    pub(super) async fn ask(&self, questions: &[Question]) -> Vec<Option<Said>> {
+    pub(super) async fn ask(&self, questions: &[Question]) -> Vec<Option<Decision>> {
         let until = questions.iter().map(|question| question.until).chain([Instant::now() + self.timeout]).min();
         let asks: Vec<Ask<'_>> = questions.iter().filter_map(|question| Ask::decode(&question.body).ok()).collect();
         let said = self.ask_until(&asks, until.unwrap_or_else(Instant::now)).await;
@@ -49,7 +49,7 @@ impl Backend {
         said
     }
 
-    fn ask_until<'a>(&'a self, asks: &'a [Ask<'a>], until: Instant) -> BoxFuture<'a, Vec<Option<Said>>> {
+    fn ask_until<'a>(&'a self, asks: &'a [Ask<'a>], until: Instant) -> BoxFuture<'a, Vec<Option<Decision>>> {
         Box::pin(async move {
             match self.post(asks, until).await {
                 Ok(said) => said.into_iter().map(|said| said.map_err(|fault| self.complain(&fault, 1)).ok()).collect(),
@@ -69,12 +69,12 @@ impl Backend {
 
     /// Sends a request. Retries until the deadline while the backend cannot be reached, and once after a broken connection: the backend may be
     /// restarting.
-    async fn post(&self, asks: &[Ask<'_>], until: Instant) -> Result<Vec<Result<Said, Fault>>, Fault> {
-        let body = letter::body(asks, unix_ms() / 1000);
+    async fn post(&self, asks: &[Ask<'_>], until: Instant) -> Result<Vec<Result<Decision, Fault>>, Fault> {
+        let body = format::body(asks, unix_ms() / 1000);
         let mut broke = false;
         loop {
             let fault = match timeout_at(until, self.once(body.clone())).await {
-                Ok(Ok(answer)) => return letter::read(&answer, asks.len()),
+                Ok(Ok(answer)) => return format::read(&answer, asks.len()),
                 Ok(Err(fault)) => fault,
                 Err(_) => return Err(Fault::Late),
             };

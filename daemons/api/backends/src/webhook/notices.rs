@@ -1,12 +1,12 @@
 //! Notices of workers for the backend: `msg.offline` and `user.onlinestatus`.
 //!
 //! A worker keeps a notice until it is settled: when the backend has accepted it, or, after 250 ms, when it is stored in the cluster's spool. So no
-//! worker waits for a backend, and a notice survives the crash of any process. Each endpoint has a [`mod@line`] for each event that it wants.
-//! [`letter`] builds the requests, [`parcel`] handles the results, and [`store`] keeps notices that have to wait.
+//! worker waits for a backend, and a notice survives the crash of any process. Each endpoint has a [`queue`] for each event that it wants.
+//! [`body`] builds the requests, [`batch`] handles the results, and [`store`] keeps notices that have to wait.
 
-mod letter;
-mod line;
-mod parcel;
+mod batch;
+mod body;
+mod queue;
 mod store;
 
 use std::sync::Arc;
@@ -30,8 +30,8 @@ use wk_types::{Incarnation, NodeId};
 
 use super::endpoint::Endpoint;
 use crate::limits::NOTICES_WAITING_MAX;
-use letter::Rules;
-use line::Line;
+use body::Rules;
+use queue::NoticeQueue;
 use store::Kept;
 
 /// A notice that its worker still keeps.
@@ -62,17 +62,17 @@ impl Notices {
     /// Accepts an item. It is settled when every endpoint that wants it has received or stored it. If a queue has ended, the worker keeps the item
     /// for the next process.
     pub fn take(&self, peer: &Peer, item: Delivery) {
-        let lines = if item.kind == Kind::Offline { &self.offline } else { &self.online };
+        let queues = if item.kind == Kind::Offline { &self.offline } else { &self.online };
         let readable = match item.kind {
             Kind::Offline => Offline::decode(&item.body).is_ok(),
             _ => Online::decode(&item.body).is_ok(),
         };
-        if lines.is_empty() || !readable {
+        if queues.is_empty() || !readable {
             return peer.settle(item.position);
         }
         // A count is needed only if several endpoints share the notice.
-        let others = (lines.len() > 1).then(|| Arc::new(AtomicUsize::new(lines.len())));
-        for line in lines.iter() {
+        let others = (queues.len() > 1).then(|| Arc::new(AtomicUsize::new(queues.len())));
+        for queue in queues.iter() {
             let (settled_by, position, others) = (peer.clone(), item.position, others.clone());
             let settle = Box::new(move || {
                 if others.is_none_or(|left| left.fetch_sub(1, Ordering::AcqRel) == 1) {
@@ -81,14 +81,14 @@ impl Notices {
             });
             let held = Held { kind: item.kind, body: item.body.clone(), from: peer.name().to_owned(), since: Instant::now(), settle };
             // If the queue is full, or has ended on a stop, the notice is not settled, and the worker stores it.
-            drop(line.try_send(held));
+            drop(queue.try_send(held));
         }
     }
 }
 
 /// Queues whose tasks have not started yet.
 #[derive(Debug, Default)]
-pub struct Lines {
+pub struct Queues {
     /// Queues by endpoint, in the order of the configuration.
     offline: Vec<Option<mpsc::Receiver<Held>>>,
     online: Vec<Option<mpsc::Receiver<Held>>>,
@@ -97,14 +97,14 @@ pub struct Lines {
 }
 
 /// Creates a queue for each event that an endpoint wants. Notices wait there until the tasks start.
-pub fn open(config: &Config) -> (Notices, Lines) {
+pub fn open(config: &Config) -> (Notices, Queues) {
     let queues = |wanted: &dyn Fn(&wk_business::config::Endpoint) -> bool| {
         let queue = |endpoint| wanted(endpoint).then(|| mpsc::channel(NOTICES_WAITING_MAX)).unzip();
         let (senders, receivers): (Vec<Option<_>>, Vec<_>) = config.endpoints.iter().map(queue).unzip();
         (senders.into_iter().flatten().collect(), receivers)
     };
-    let ((offline, offline_lines), (online, online_lines)) = (queues(&|endpoint| endpoint.offline), queues(&|endpoint| endpoint.online));
-    (Notices { offline, online }, Lines { offline: offline_lines, online: online_lines, bug: None })
+    let ((offline, offline_queues), (online, online_queues)) = (queues(&|endpoint| endpoint.offline), queues(&|endpoint| endpoint.online));
+    (Notices { offline, online }, Queues { offline: offline_queues, online: online_queues, bug: None })
 }
 
 /// Identity of this process in spool rows and webhooks.
@@ -116,7 +116,7 @@ pub struct Me {
     pub incarnation: Incarnation,
 }
 
-impl Lines {
+impl Queues {
     /// Runs the queues until `stop`, and then stores the rest in the spool. `endpoints` are those of the configuration.
     pub fn start(
         self,
@@ -134,9 +134,10 @@ impl Lines {
                 let Some(incoming) = incoming else { continue };
                 let spool = Spool::new(cluster.clone(), endpoint.name(), (event, me.node), me.incarnation);
                 let store = Arc::new(Kept::new(spool, cluster.clone()));
-                let mut line = Line::new((event, rules, config.refusals_max), incoming, store, Arc::clone(endpoint), metrics.clone());
-                line.bug = self.bug;
-                tasks.spawn(line.run(stop.clone()));
+                let mut queue =
+                    NoticeQueue::new((event, rules, config.refusals_max), incoming, store, Arc::clone(endpoint), metrics.clone());
+                queue.bug = self.bug;
+                tasks.spawn(queue.run(stop.clone()));
             }
         }
     }

@@ -51,8 +51,8 @@ pub async fn sync(node: &dyn Node, turns: &Turns, user_max: usize, request: Conv
     let Some(limit) = limit(request.msg_count) else { return Ok(Vec::new()) };
     let _turn = turns.take(uid).await;
     let found = match page_of(node, turns, user_max, &request, limit).await.map_err(|err| internal(NOT_READ, &err))? {
-        Page::All(news) => at_once(node, &request, news, limit).await,
-        Page::Lines(lines) => one_by_one(node, &request, lines, limit).await,
+        Selection::All(news) => at_once(node, &request, news, limit).await,
+        Selection::Sorted(lines) => one_by_one(node, &request, lines, limit).await,
     };
     let conversations = found.and_then(|found| found.into_iter().map(|(line, recent)| conversation(uid, line, &recent)).collect());
     let mut conversations: Vec<_> = conversations.map_err(|err| internal(NO_MESSAGES, &err))?;
@@ -118,11 +118,11 @@ fn limit(count: i64) -> Option<u32> {
 }
 
 /// Conversations for an answer.
-enum Page {
+enum Selection {
     /// All conversations of the user, in any order, or only those with news. All fit in the answer, so they need not be sorted first.
     All(Vec<pb::News>),
     /// Selected conversations, in the order of the answer.
-    Lines(Vec<ConversationEntry>),
+    Sorted(Vec<ConversationEntry>),
 }
 
 fn news_of(request: &ConversationSync, user_max: usize, limit: u32) -> pb::NewsRequest {
@@ -140,7 +140,7 @@ fn news_of(request: &ConversationSync, user_max: usize, limit: u32) -> pb::NewsR
 
 /// Selects the conversations of a page. The first page decides the order of the next pages. Those leave
 /// out conversations that were removed in the meantime.
-async fn page_of(node: &dyn Node, turns: &Turns, user_max: usize, request: &ConversationSync, limit: u32) -> Result<Page, NodeError> {
+async fn page_of(node: &dyn Node, turns: &Turns, user_max: usize, request: &ConversationSync, limit: u32) -> Result<Selection, NodeError> {
     let uid = request.uid.as_str();
     // A first page may have place for all conversations.
     let most = if request.page == 1 { page(user_max, 1, request.page_size).end } else { user_max };
@@ -150,7 +150,7 @@ async fn page_of(node: &dyn Node, turns: &Turns, user_max: usize, request: &Conv
         if request.page == 1 {
             turns.keep(uid, Vec::new());
         }
-        return Ok(Page::All(news));
+        return Ok(Selection::All(news));
     }
     if request.page > 1
         && let Some(order) = turns.kept(uid)
@@ -159,13 +159,13 @@ async fn page_of(node: &dyn Node, turns: &Turns, user_max: usize, request: &Conv
         let found = rows_of(node, uid, channels).await?;
         let mut found: Vec<_> = found.into_iter().filter_map(|(channel, row)| Some((channel, row.filter(is_chat)?))).collect();
         beginnings::hide(node, uid, &mut found).await?;
-        return lines(node, uid, found).await.map(Page::Lines);
+        return lines(node, uid, found).await.map(Selection::Sorted);
     }
     let mut rows = chats(node, turns, uid).await?;
     rows.retain(|(channel, _)| outward(uid, &channel.id, channel.kind) != SYSTEM_UID);
     if request.page <= 0 && rows.len() <= user_max {
         let news = |(_, row)| pb::News { conversation: Some(row), recent: None };
-        return Ok(Page::All(rows.into_iter().map(news).collect()));
+        return Ok(Selection::All(rows.into_iter().map(news).collect()));
     }
     let mut lines = ordered(node, uid, rows).await?;
     // Conversations without visible messages take no place on a page.
@@ -175,7 +175,7 @@ async fn page_of(node: &dyn Node, turns: &Turns, user_max: usize, request: &Conv
     if request.page > 0 {
         turns.keep(uid, lines.iter().map(|line| line.channel.clone()).collect());
     }
-    Ok(Page::Lines(lines.drain(range).collect()))
+    Ok(Selection::Sorted(lines.drain(range).collect()))
 }
 
 /// Reads the user's conversations in these channels.

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse as _, Response};
 use futures_util::future::join_all;
 use tokio::time::timeout;
 use wk_proto::lifecycle::v1::admin_client::AdminClient;
-use wk_proto::lifecycle::v1::{ComponentsRequest, HopsRequest, MetricsRequest, RefusedMessage};
+use wk_proto::lifecycle::v1::{ComponentsRequest, MetricsRequest, RefusedMessage, TraceRequest};
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
 use wk_rpc::{Row, Table, dial};
 use wk_types::{Daemon, InstanceName, MessageId};
@@ -72,7 +72,7 @@ pub async fn lack(table: &Table) -> Option<Lack> {
 }
 
 /// Reads the notes of each process about a message. Processes of an earlier release, and those that do not answer in time, are left out.
-pub async fn hops(table: &Table, message_id: MessageId) -> Vec<Noted> {
+pub async fn trace(table: &Table, message_id: MessageId) -> Vec<Noted> {
     noted(table, |_| true, message_id).await
 }
 
@@ -97,7 +97,7 @@ async fn noted(table: &Table, wanted: impl Fn(Daemon) -> bool, message_id: Messa
     let asked = rows.map(|row| async move {
         let ask = async {
             let mut client = AdminClient::new(dial(&row.health_socket).await.ok()?);
-            Some(client.hops(HopsRequest { message_id }).await.ok()?.into_inner())
+            Some(client.hops(TraceRequest { message_id }).await.ok()?.into_inner())
         };
         let reply = timeout(PAGE_DEADLINE, ask).await.ok().flatten()?;
         Some(Noted { process: row.name, reply })

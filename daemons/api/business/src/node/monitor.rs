@@ -2,7 +2,7 @@
 
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::gateway::v1 as gateway;
-use wk_proto::lifecycle::v1::{HopsReply, RefusedMessage};
+use wk_proto::lifecycle::v1::{RefusedMessage, TraceReply};
 use wk_proto::worker::v1 as worker;
 use wk_rpc::ClusterData;
 use wk_telemetry::{IntCounter, Metrics};
@@ -18,7 +18,7 @@ pub type ProcessMetrics = (InstanceName, String);
 #[derive(Debug, Clone, PartialEq)]
 pub struct Noted {
     pub process: InstanceName,
-    pub reply: HopsReply,
+    pub reply: TraceReply,
 }
 
 /// Access to the rest of the node. It is a trait so that tests of routes can make it fail.
@@ -160,7 +160,7 @@ impl Monitor for Neighbours {
     }
 
     async fn noted(&self, message_id: MessageId) -> Vec<Noted> {
-        gather::hops(&self.owners.table(), message_id).await
+        gather::trace(&self.owners.table(), message_id).await
     }
 
     async fn refused(&self) -> Vec<RefusedMessage> {

@@ -72,7 +72,7 @@ pub(super) fn routes() -> Router<Pages> {
 
 /// A row of the table: all logs of one kind.
 #[derive(Debug, PartialEq, Eq)]
-struct Line {
+struct LogsRow {
     /// Number of logs.
     number: String,
     content: &'static str,
@@ -84,7 +84,7 @@ struct Line {
 
 #[derive(Template)]
 #[template(path = "cluster.html", blocks = ["state", "copied"])]
-struct Page<'a> {
+struct ClusterPage<'a> {
     v: &'a Visit,
     title: String,
     lead: String,
@@ -97,12 +97,12 @@ struct Page<'a> {
     home: u32,
     /// Age of the last backup, in words.
     backup: String,
-    lines: Vec<Line>,
+    lines: Vec<LogsRow>,
     /// Number of clients at each node.
     clients: BTreeMap<u32, u64>,
 }
 
-impl Page<'_> {
+impl ClusterPage<'_> {
     /// Returns the number of clients at a node, or a dash if it is unknown.
     fn clients_of(&self, node: &u32) -> String {
         self.clients.get(node).map_or_else(|| "–".to_owned(), |count| self.v.t.count(*count))
@@ -122,7 +122,7 @@ async fn show(State(pages): State<Pages>, visit: Visit) -> Response {
     let reply = groups.ok().and_then(Result::ok);
     let standing = reply.as_ref().map(Standing::of);
     let (title, lead, class) = heading(t, standing.as_ref(), &nodes);
-    let page = Page {
+    let page = ClusterPage {
         v: &visit,
         title,
         lead,
@@ -210,7 +210,7 @@ fn leader(t: Lang, leader: u64) -> String {
 }
 
 /// Creates a row for each kind of log.
-fn sums(t: Lang, logs: &[Log]) -> Vec<Line> {
+fn sums(t: Lang, logs: &[Log]) -> Vec<LogsRow> {
     let kinds = [Kind::Cluster, Kind::People, Kind::Messages];
     let sum = |kind| {
         let of: Vec<_> = logs.iter().filter(|log| log.kind == kind).collect();
@@ -218,7 +218,7 @@ fn sums(t: Lang, logs: &[Log]) -> Vec<Line> {
         let mut leaders: Vec<_> = of.iter().map(|log| log.leader).collect();
         leaders.sort_unstable();
         leaders.dedup();
-        Some(Line {
+        Some(LogsRow {
             number: t.count(of.len() as u64),
             content: content(t, kind),
             leader: leaders.into_iter().map(|node| leader(t, node)).collect::<Vec<_>>().join(", "),

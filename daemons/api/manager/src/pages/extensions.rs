@@ -90,7 +90,7 @@ struct Question {
 
 #[derive(Template)]
 #[template(path = "extensions.html", blocks = ["all"])]
-struct Page<'a> {
+struct ExtensionsPage<'a> {
     v: &'a Visit,
     head: Shown,
     advice: &'static str,
@@ -134,7 +134,7 @@ async fn show(State(pages): State<Pages>, v: Visit) -> Response {
         slowest: of.calls.iter().map(|calls| calls.p99_us).max().filter(|us| *us > 0).map_or_else(String::new, |us| texts::time(t, us)),
         of,
     };
-    let page = Page {
+    let page = ExtensionsPage {
         v: &v,
         head,
         advice,

@@ -60,7 +60,7 @@ struct Hit {
 
 #[derive(Template)]
 #[template(path = "find.html")]
-struct Page<'a> {
+struct SearchPage<'a> {
     v: &'a Visit,
     t: Lang,
     heading: String,
@@ -112,7 +112,7 @@ async fn show(State(pages): State<Pages>, visit: Visit) -> Response {
         (_, false) => t.find_beginning(names::name(&asked)),
     };
     let number = if asked.is_empty() { String::new() } else { path(&["messages", &asked]) };
-    visit.show(&Page { v: &visit, t, heading, number, hits, more, not_all }, &[])
+    visit.show(&SearchPage { v: &visit, t, heading, number, hits, more, not_all }, &[])
 }
 
 /// Removes results with the same address: the lists of a user are channels with the user's name, and lead to the user.

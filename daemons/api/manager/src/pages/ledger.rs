@@ -49,18 +49,18 @@ pub(super) fn routes() -> Router<Pages> {
 
 #[derive(Template)]
 #[template(path = "ledger.html")]
-struct Page<'a> {
+struct LedgerPage<'a> {
     v: &'a Visit,
     t: Lang,
     heading: String,
     search: String,
-    lines: Vec<Line>,
+    lines: Vec<LedgerRow>,
     /// Start of the next page. `None`: this is the last one.
-    next: Option<Place>,
+    next: Option<PageStart>,
 }
 
 /// A row of the table.
-struct Line {
+struct LedgerRow {
     time: String,
     who: String,
     /// HTML: names are links to their pages.
@@ -68,7 +68,7 @@ struct Line {
     result: String,
 }
 
-impl Line {
+impl LedgerRow {
     fn of(t: Lang, entry: Entry) -> Self {
         let plain = Action::Plain { text: (&*entry.what).into() };
         let what = sentences::html(entry.action.as_ref().unwrap_or(&plain), t);
@@ -78,12 +78,12 @@ impl Line {
 
 /// Start of a page: this time, after skipping `shown` entries of the same millisecond.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Place {
+struct PageStart {
     ms: i64,
     shown: usize,
 }
 
-impl Place {
+impl PageStart {
     const NEWEST: Self = Self { ms: i64::MAX, shown: 0 };
 
     /// Reads the place from an address. Addresses of earlier releases contain only a time, and the page begins before it.
@@ -112,7 +112,7 @@ impl Place {
     }
 }
 
-impl std::fmt::Display for Place {
+impl std::fmt::Display for PageStart {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}.{}", self.ms, self.shown)
     }
@@ -120,12 +120,12 @@ impl std::fmt::Display for Place {
 
 async fn show(State(pages): State<Pages>, v: Visit) -> Response {
     let (t, search) = (v.t, v.asked("q"));
-    let place = Place::read(&v.asked("before"));
+    let place = PageStart::read(&v.asked("before"));
     let mut entries = read(&pages, &v, place, LINES + 1).await;
     let is_more = entries.len() > LINES;
     entries.truncate(LINES);
     let next = if is_more { place.next(&entries) } else { None };
-    let heading = if !search.is_empty() || place != Place::NEWEST {
+    let heading = if !search.is_empty() || place != PageStart::NEWEST {
         t.ledger_found().to_owned()
     } else {
         let since_ms = unix_ms() - DAY_MS;
@@ -136,13 +136,13 @@ async fn show(State(pages): State<Pages>, v: Visit) -> Response {
             count => t.ledger_many(count),
         }
     };
-    let lines = entries.into_iter().map(|entry| Line::of(t, entry)).collect();
-    let page = Page { v: &v, t, heading, search, lines, next };
+    let lines = entries.into_iter().map(|entry| LedgerRow::of(t, entry)).collect();
+    let page = LedgerPage { v: &v, t, heading, search, lines, next };
     v.show(&page, &[])
 }
 
 /// Reads changes from the ledger and `wkctl` orders, newest first.
-async fn read(pages: &Pages, v: &Visit, place: Place, most: usize) -> Vec<Entry> {
+async fn read(pages: &Pages, v: &Visit, place: PageStart, most: usize) -> Vec<Entry> {
     let (ledger, t, text) = (pages.sign_in.ledger.clone(), v.t, v.asked("q").to_lowercase());
     let seen = pages.seen.look(pages, v).await;
     let (before_ms, all) = (place.ms.saturating_add(1), most.saturating_add(place.shown));
@@ -172,7 +172,7 @@ fn by_command(t: Lang, event: &Event) -> Option<Entry> {
 }
 
 async fn save(State(pages): State<Pages>, v: Visit) -> Response {
-    let entries = read(&pages, &v, Place::NEWEST, SAVED).await;
+    let entries = read(&pages, &v, PageStart::NEWEST, SAVED).await;
     let name = format!("attachment; filename=\"wukongim-{}-changes.csv\"", v.node);
     ([(header::CONTENT_TYPE, "text/csv; charset=utf-8".to_owned()), (header::CONTENT_DISPOSITION, name)], table(&entries)).into_response()
 }
@@ -202,16 +202,19 @@ mod tests {
     fn every_entry_is_on_one_page_also_those_of_the_same_millisecond() {
         let entry = |n: i64| Entry { at_ms: if (3..20).contains(&n) { 3 } else { n }, what: n.to_string(), ..Entry::default() };
         let all: Vec<Entry> = (0..25).rev().map(entry).collect();
-        let (mut place, mut told) = (Place::NEWEST, Vec::new());
+        let (mut place, mut told) = (PageStart::NEWEST, Vec::new());
         loop {
             let here = all.iter().filter(|entry| entry.at_ms <= place.ms).cloned().collect();
             let page = place.page(here, 4);
             let Some(next) = place.next(&page) else { break };
             told.extend(page.into_iter().map(|entry| entry.what));
-            place = Place::read(&next.to_string());
+            place = PageStart::read(&next.to_string());
         }
         assert_eq!(told, all.iter().map(|entry| entry.what.clone()).collect::<Vec<_>>());
-        assert_eq!([Place::read("7"), Place::read(""), Place::read("x.1")], [Place { ms: 6, shown: 0 }, Place::NEWEST, Place::NEWEST]);
+        assert_eq!(
+            [PageStart::read("7"), PageStart::read(""), PageStart::read("x.1")],
+            [PageStart { ms: 6, shown: 0 }, PageStart::NEWEST, PageStart::NEWEST]
+        );
     }
 
     #[test]

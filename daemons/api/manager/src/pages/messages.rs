@@ -37,7 +37,7 @@ use super::{Pages, names, path};
 use advice::Advice;
 use look::{SearchResult, Shown, find};
 use people::{People, people};
-use way::{Hop, Outcome, TraceRow, brief, lines, outcome};
+use way::{Outcome, TraceEntry, TraceRow, brief, lines, outcome};
 
 texts! {
     message_stored(seq, channel) = "Message {seq} of {channel} is stored", "{channel} 的消息 {seq} 已存储";
@@ -157,7 +157,7 @@ impl Asked {
 
 #[derive(Template)]
 #[template(path = "messages.html", blocks = ["message"])]
-struct Page<'a> {
+struct MessagePage<'a> {
     v: &'a Visit,
     asked: &'a Asked,
     title: String,
@@ -198,12 +198,12 @@ async fn show(State(pages): State<Pages>, visit: Visit, Path(name): Path<String>
             noted = monitor.noted(message.id).await;
         }
     }
-    let (hops, on) = (hops(&noted), noted.iter().any(|noted| noted.reply.on));
+    let (entries, on) = (trace(&noted), noted.iter().any(|noted| noted.reply.on));
     let message = if let SearchResult::Message(message) = &found { Some(message) } else { None };
     let people = if let Some(message) = message { people(&pages, t, message, &asked.people).await } else { People::default() };
     let refused = merged(noted.iter().flat_map(|noted| noted.reply.refused.clone())).pop();
     let refused = refused.as_ref();
-    if refused.is_none() && hops.is_empty() && !matches!(found, SearchResult::Message(_) | SearchResult::Several(_)) {
+    if refused.is_none() && entries.is_empty() && !matches!(found, SearchResult::Message(_) | SearchResult::Several(_)) {
         // The text may be a number that a sender gave to a refused message.
         let all = monitor.refused().await;
         if let Some(other) = all.iter().rfind(|one| one.client_msg_no == name) {
@@ -213,7 +213,7 @@ async fn show(State(pages): State<Pages>, visit: Visit, Path(name): Path<String>
     let whose = refused.map_or_else(Whose::default, |of| Whose { sender: &of.from_uid, channel: &of.channel_id, by: &of.by });
     let parties = refused.map_or_else(Vec::new, |of| parties(t, of));
     let advice = refused.and_then(|of| advice::advice(t, of));
-    let outcome = outcome(&hops);
+    let outcome = outcome(&entries);
     let outcome = Outcome { refused: outcome.refused.or(refused.map(reason)), ..outcome };
     let (title, lead, class) = heading(t, name, &found, outcome, on, whose);
     let sender = match message.map_or(whose.sender, |message| &message.from_uid) {
@@ -222,11 +222,11 @@ async fn show(State(pages): State<Pages>, visit: Visit, Path(name): Path<String>
         uid => names::name(uid),
     };
     let several = if let SearchResult::Several(several) = &found { &several[..] } else { &[] };
-    let ask = message.is_none() && several.is_empty() && hops.is_empty() && refused.is_none() && found != SearchResult::Silent;
+    let ask = message.is_none() && several.is_empty() && entries.is_empty() && refused.is_none() && found != SearchResult::Silent;
     let further = if let SearchResult::Later(after) = &found { further(name, &asked, after) } else { String::new() };
     let further = if ask { further } else { String::new() };
-    let lines = lines(t, &hops, &sender);
-    let page = Page {
+    let lines = lines(t, &entries, &sender);
+    let page = MessagePage {
         v: &visit,
         asked: &asked,
         title,
@@ -289,10 +289,15 @@ fn percent(place: &pb::Place) -> u32 {
     u32::from(Bucket::of(base_id(id)).index()) * 100 / u32::from(BUCKETS)
 }
 
-fn hops(noted: &[Noted]) -> Vec<Hop> {
+fn trace(noted: &[Noted]) -> Vec<TraceEntry> {
     let of = |noted: &Noted| {
         let process = noted.process;
-        noted.reply.hops.iter().map(move |hop| Hop { process, step: hop.step(), at_us: hop.at_us, number: hop.number }).collect::<Vec<_>>()
+        noted
+            .reply
+            .entries
+            .iter()
+            .map(move |entry| TraceEntry { process, step: entry.step(), at_us: entry.at_us, number: entry.number })
+            .collect::<Vec<_>>()
     };
     noted.iter().flat_map(of).collect()
 }
@@ -343,26 +348,27 @@ mod tests {
 
     use super::*;
     use look::tests::message;
-    use way::tests::{hop, whole};
+    use way::tests::{entry, whole};
 
     const EN: Lang = Lang::English;
 
     #[test]
     fn the_heading_tells_the_end_of_the_way() {
-        let title = |found: &SearchResult, hops: &[Hop]| heading(EN, "7", found, outcome(hops), true, Whose::default()).0;
+        let title = |found: &SearchResult, entries: &[TraceEntry]| heading(EN, "7", found, outcome(entries), true, Whose::default()).0;
         let found = SearchResult::Message(message());
         assert_eq!(title(&found, &whole()), "Stored after 3.1 ms, on 2 of 3 connections after 10.0 ms");
         assert_eq!(title(&found, &whole()[2..]), "Stored after 3.1 ms");
-        let all: Vec<_> = whole().into_iter().map(|hop| if hop.step == Step::Sent { Hop { number: 2, ..hop } } else { hop }).collect();
+        let all: Vec<_> =
+            whole().into_iter().map(|entry| if entry.step == Step::Sent { TraceEntry { number: 2, ..entry } } else { entry }).collect();
         assert_eq!(title(&found, &all), "Stored after 3.1 ms, delivered after 10.0 ms");
-        assert_eq!(title(&found, &[hop("cluster@0", Step::Stored, 9, 0)]), "It is stored. How it began is no longer known");
+        assert_eq!(title(&found, &[entry("cluster@0", Step::Stored, 9, 0)]), "It is stored. How it began is no longer known");
         assert_eq!(title(&found, &[]), "Message 64 of a/b?c&d <i> is stored");
-        let refused = [hop("worker.user@0", Step::Checked, 9, 25)];
+        let refused = [entry("worker.user@0", Step::Checked, 9, 25)];
         assert_eq!(title(&SearchResult::Missing, &refused), "Refused: its sender is muted");
         let passed = [
-            hop("gateway@0", Step::Accepted, 0, 0),
-            hop("worker.channel@0", Step::Distributed, 1_500, 1),
-            hop("gateway@0", Step::Answered, 2_000, 1),
+            entry("gateway@0", Step::Accepted, 0, 0),
+            entry("worker.channel@0", Step::Distributed, 1_500, 1),
+            entry("gateway@0", Step::Answered, 2_000, 1),
         ];
         assert_eq!(title(&SearchResult::Missing, &[passed[0], passed[2]]), "It had been sent before, and the first one counts");
         assert_eq!(title(&SearchResult::Missing, &passed), "Sent on after 2.0 ms, and not stored");

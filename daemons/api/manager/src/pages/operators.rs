@@ -70,7 +70,7 @@ pub(super) fn routes() -> Router<Pages> {
 }
 
 /// A row of the list.
-struct Line {
+struct OperatorRow {
     name: String,
     is_me: bool,
     /// Rights in words: `node, people; reads no messages`.
@@ -80,7 +80,7 @@ struct Line {
     is_made: bool,
 }
 
-impl Line {
+impl OperatorRow {
     fn of(t: Lang, known: Known, me: &str) -> Self {
         let from = match &known.origin {
             Origin::Configured => t.operators_configured().to_owned(),
@@ -140,11 +140,11 @@ fn has_own(v: &Visit, all: &[Known]) -> bool {
 
 #[derive(Template)]
 #[template(path = "operators.html")]
-struct Page<'a> {
+struct OperatorsPage<'a> {
     v: &'a Visit,
     t: Lang,
     heading: String,
-    lines: Vec<Line>,
+    lines: Vec<OperatorRow>,
     has_own: bool,
     question: Option<Question>,
 }
@@ -153,8 +153,8 @@ async fn show(State(pages): State<Pages>, v: Visit) -> Response {
     let (t, all) = (v.t, pages.sign_in.everybody());
     let heading = if all.len() == 1 { t.operators_one().to_owned() } else { t.operators_many(all.len()) };
     let (question, has_own) = (Question::of(&v, &all), has_own(&v, &all));
-    let lines = all.into_iter().map(|known| Line::of(t, known, &v.operator.name)).collect();
-    v.show(&Page { v: &v, t, heading, lines, has_own, question }, &[])
+    let lines = all.into_iter().map(|known| OperatorRow::of(t, known, &v.operator.name)).collect();
+    v.show(&OperatorsPage { v: &v, t, heading, lines, has_own, question }, &[])
 }
 
 #[cfg(test)]

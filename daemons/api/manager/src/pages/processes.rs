@@ -130,7 +130,7 @@ struct Elsewhere {
 
 #[derive(Template)]
 #[template(path = "processes.html", blocks = ["state", "table", "others", "detail"])]
-struct Page<'a> {
+struct ProcessesPage<'a> {
     v: &'a Visit,
     others: Vec<Elsewhere>,
     runs: Runs,
@@ -148,7 +148,7 @@ struct Page<'a> {
     ask: Ask,
 }
 
-impl Page<'_> {
+impl ProcessesPage<'_> {
     /// Returns the address of a process.
     #[expect(clippy::unused_self, reason = "templates reach it through the page")]
     fn at(&self, name: &str) -> String {
@@ -209,7 +209,7 @@ async fn show(pages: &Pages, visit: &Visit, headers: &HeaderMap, wanted: &str) -
         Runs::Silent => (t.supervisor_away().to_owned(), t.all_go_on().to_owned()),
         Runs::Units => (t.on_units().to_owned(), t.use_systemctl().to_owned()),
     };
-    let page = Page {
+    let page = ProcessesPage {
         v: visit,
         others: seen.nodes.as_deref().map(|nodes| elsewhere(t, nodes)).unwrap_or_default(),
         runs,

@@ -88,7 +88,7 @@ struct Row {
 
 #[derive(Template)]
 #[template(path = "settings.html")]
-struct Page<'a> {
+struct SettingsPage<'a> {
     v: &'a Visit,
     said: Said,
     file: String,
@@ -123,7 +123,7 @@ async fn show(State(pages): State<Pages>, v: Visit) -> Response {
     let row = |of: pb::Setting| Row { from: state::from(t, &of), of };
     let accepted = dry_run.as_ref().ok().filter(|reply| reply.code == 0);
     let restarts = accepted.map(|reply| restarts(&reply.changes, status.as_ref().ok())).unwrap_or_default();
-    let page = Page {
+    let page = SettingsPage {
         v: &v,
         said: found.sentence(t),
         file,

@@ -43,7 +43,7 @@ struct Span {
 }
 
 #[derive(Debug)]
-struct Place {
+struct GroupRanges {
     db: DataDb,
     group: GroupId,
     /// Sorted in the order in which rows are sent.
@@ -55,7 +55,7 @@ struct Place {
 /// All rows of one group, except its applied record. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct GroupRows {
-    place: Arc<Place>,
+    place: Arc<GroupRanges>,
 }
 
 /// Received rows of another node that will replace those of a group. They are removed when this value is dropped.
@@ -165,7 +165,7 @@ impl GroupRows {
     pub fn new(db: &DataDb, group: GroupId, ranges: impl IntoIterator<Item = (Cf, Vec<u8>, Vec<u8>)>, buckets: Vec<Bucket>) -> Self {
         let mut spans: Vec<Span> = ranges.into_iter().map(|(cf, from, to)| Span { cf, from, to }).collect();
         spans.sort_by(|a, b| (number(a.cf), &a.from).cmp(&(number(b.cf), &b.from)));
-        Self { place: Arc::new(Place { db: db.clone(), group, spans, buckets, kept_max: COPY_KEPT_BYTES_MAX }) }
+        Self { place: Arc::new(GroupRanges { db: db.clone(), group, spans, buckets, kept_max: COPY_KEPT_BYTES_MAX }) }
     }
 
     /// Passes all rows to `frame`, in order, as they are at this moment, and returns the applied record of the group. If `frame` returns `false`,
@@ -174,7 +174,7 @@ impl GroupRows {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn send(&self, mut frame: impl FnMut(Bytes) -> bool) -> Result<Option<Bytes>, StoreError> {
-        let Place { db, group, spans, .. } = &*self.place;
+        let GroupRanges { db, group, spans, .. } = &*self.place;
         db.fault(IoPoint::Read, StoreError::Read)?;
         let failed = |error: rocksdb::Error| StoreError::Read(error.into());
         let moment = db.inner.db.snapshot();
@@ -229,7 +229,7 @@ impl GroupRows {
     /// # Errors
     /// [`StoreError`]: the process has to end, and the next one continues with [`Self::resume`].
     pub fn install(&self, staged: Staged, record: &[u8]) -> Result<(), StoreError> {
-        let Place { db, group, .. } = &*self.place;
+        let GroupRanges { db, group, .. } = &*self.place;
         let _installs = db.inner.installs.read();
         let mut batch = self.without_rows()?;
         let Staged { kept, folder } = staged;
@@ -263,7 +263,7 @@ impl GroupRows {
     /// # Errors
     /// [`StoreError`], also if the files are missing.
     pub fn resume(&self) -> Result<(), StoreError> {
-        let Place { db, group, .. } = &*self.place;
+        let GroupRanges { db, group, .. } = &*self.place;
         let Some(mark) = self.mark()? else { return Ok(()) };
         let Mark { folder, record, kept } = Mark::decode(&mark).ok_or_else(broken)?;
         let folder = db.path().join(std::str::from_utf8(folder).map_err(|_| broken())?);
@@ -280,7 +280,7 @@ impl GroupRows {
 
     /// Batch that removes all rows. Empty ranges are skipped, because a range tombstone would slow down the installation of files.
     fn without_rows(&self) -> Result<Batch, StoreError> {
-        let Place { db, spans, .. } = &*self.place;
+        let GroupRanges { db, spans, .. } = &*self.place;
         let mut batch = Batch::new();
         for Span { cf, from, to } in spans {
             if !db.range(*cf, from, to, Direction::Forward, 1)?.is_empty() {
@@ -306,7 +306,7 @@ impl GroupRows {
     }
 
     fn take_in(&self, folder: &Path, kept: &[u8], record: &[u8]) -> Result<(), StoreError> {
-        let Place { db, group, .. } = &*self.place;
+        let GroupRanges { db, group, .. } = &*self.place;
         let wrong = |error: io::Error| StoreError::Write(error.into());
         let names = fs::read_dir(folder).and_then(|files| files.map(|file| Ok(file?.path())).collect::<io::Result<Vec<_>>>());
         let names = names.map_err(wrong)?;
@@ -390,7 +390,7 @@ struct Table<'a> {
 
 /// Receives the rows of a copy.
 struct Staging<'a> {
-    place: &'a Place,
+    place: &'a GroupRanges,
     staged: Staged,
     /// Range to which the last row belonged.
     span: usize,

@@ -47,8 +47,8 @@ impl Slot {
         self.conn.tls.is_some()
     }
 
-    /// Serializes the session unless the connection is ending, and appends an encrypted farewell to `output`. A program that cannot continue with the
-    /// session sends the farewell and closes the connection.
+    /// Serializes the session unless the connection is ending, and appends the encrypted closing records to `output`. A program that cannot continue with the
+    /// session sends these records and closes the connection.
     pub(in crate::reactor) fn pack_session(&self, output: &mut Vec<u8>) -> Option<pb::TlsState> {
         let tls = self.conn.tls.as_ref().filter(|_| self.ending.is_none())?;
         let mut last_words = Vec::new();
@@ -91,23 +91,23 @@ impl Tls {
         Some(Self { session: Session::Ours(records), ..self })
     }
 
-    /// Serializes the session without its waiting output, and appends an encrypted farewell to `output`. A program that continues with the session
-    /// removes the farewell, and any other program sends it. So no record number is used twice.
+    /// Serializes the session without its waiting output, and appends the encrypted closing records to `output`. A program that continues with the session
+    /// removes these records, and any other program sends them. So no record number is used twice.
     pub(super) fn pack(&self, last_words: &[u8], output: &mut Vec<u8>) -> Option<pb::TlsState> {
         let Session::Ours(records) = &self.session else { return None };
-        let (before, mut farewell) = (output.len(), records.clone());
-        if farewell.seal(last_words, output) {
-            farewell.close(output);
+        let (before, mut closing) = (output.len(), records.clone());
+        if closing.seal(last_words, output) {
+            closing.close(output);
         }
-        let farewell_bytes = u32::try_from(output.len() - before).ok()?;
-        Some(pb::TlsState { input: Bytes::copy_from_slice(&self.input), farewell_bytes, ..records.pack() })
+        let closing_bytes = u32::try_from(output.len() - before).ok()?;
+        Some(pb::TlsState { input: Bytes::copy_from_slice(&self.input), closing_bytes, ..records.pack() })
     }
 
     /// Restores a session of another program, with its output. `None`: this program does not know the session, and the output ends with the
-    /// farewell.
+    /// closing records.
     pub(super) fn unpack(state: &pb::TlsState, output: &mut Vec<u8>) -> Option<Self> {
         let session = Session::Ours(Box::new(Records::unpack(state)?));
-        output.truncate(output.len().checked_sub(usize::try_from(state.farewell_bytes).ok()?)?);
+        output.truncate(output.len().checked_sub(usize::try_from(state.closing_bytes).ok()?)?);
         output.shrink_to_fit();
         Some(Self { session, input: state.input.to_vec(), output: std::mem::take(output), open: true, handshake: None, ends: false })
     }

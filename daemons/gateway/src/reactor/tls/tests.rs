@@ -189,7 +189,7 @@ fn an_exchanged_session_carries_much_and_ends_as_others() {
         let sealed = server.seal(b"last words").unwrap();
         assert_eq!(hear(&mut client, &sealed), b"last words");
         assert!(client.process_new_packets().unwrap().peer_has_closed() && !server.wants_send());
-        // A program that does not know the session sends the farewell.
+        // A program that does not know the session sends the closing records.
         let (mut client, mut server) = after_an_exchange(&world, version);
         assert!(server.seal_ahead(b"one, "));
         let mut output = server.waiting().to_vec();

@@ -18,12 +18,12 @@ pub(super) struct Lines {
 }
 
 impl Listener for Lines {
-    type Io = Line;
+    type Io = Connection;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (Line, SocketAddr) {
+    async fn accept(&mut self) -> (Connection, SocketAddr) {
         let (stream, addr) = Listener::accept(&mut self.listener).await;
-        (Line { stream, garbled: Arc::clone(&self.garbled) }, addr)
+        (Connection { stream, garbled: Arc::clone(&self.garbled) }, addr)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -32,18 +32,18 @@ impl Listener for Lines {
 }
 
 /// A connection whose answers can be turned into garbage.
-pub(super) struct Line {
+pub(super) struct Connection {
     stream: TcpStream,
     garbled: Arc<AtomicBool>,
 }
 
-impl AsyncRead for Line {
+impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
-impl AsyncWrite for Line {
+impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let garbage: Vec<u8> = if self.garbled.load(Ordering::SeqCst) { buf.iter().map(|byte| !byte).collect() } else { Vec::new() };
         Pin::new(&mut self.stream).poll_write(cx, if garbage.is_empty() { buf } else { &garbage })

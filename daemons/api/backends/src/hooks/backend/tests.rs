@@ -63,7 +63,7 @@ fn serve(listener: TcpListener) -> Arc<Mutex<Vec<usize>>> {
 
 /// Longer than everything here, except for an answer that never comes.
 const PATIENCE: Duration = Duration::from_secs(60);
-const REFUSED: Option<Said> = Some(Said::Refuse(Reason::NOT_ALLOW_SEND));
+const REFUSED: Option<Decision> = Some(Decision::Refuse(Reason::NOT_ALLOW_SEND));
 
 #[tokio::test]
 async fn one_message_that_the_backend_cannot_stand_costs_no_other_its_answer() {
@@ -73,7 +73,7 @@ async fn one_message_that_the_backend_cannot_stand_costs_no_other_its_answer() {
     let backend = Backend::new(url, PATIENCE, &[], LastAnswer::default()).unwrap();
     let until = Instant::now() + PATIENCE;
     let said = backend.ask_until(&asks(&[b"hi", b"bad", b"poison", b"ho"]), until).await;
-    assert_eq!(said, [Some(Said::Allow), REFUSED, None, Some(Said::Allow)]);
+    assert_eq!(said, [Some(Decision::Allow), REFUSED, None, Some(Decision::Allow)]);
     assert_eq!(backend.last.why().as_deref(), Some("the backend answered 500: only 200 counts"));
     let mut sizes = requests.lock().clone();
     sizes.sort_unstable();
@@ -129,7 +129,7 @@ async fn requests_are_signed() {
     };
     tokio::spawn(async move { axum::serve(listener, Router::new().route("/ask", post(answer))).await });
     let until = Instant::now() + PATIENCE;
-    for (keys, said) in [(vec![KEY.to_vec()], Some(Said::Allow)), (vec![], REFUSED)] {
+    for (keys, said) in [(vec![KEY.to_vec()], Some(Decision::Allow)), (vec![], REFUSED)] {
         let backend = Backend::new(url.clone(), PATIENCE, &keys, LastAnswer::default()).unwrap();
         assert_eq!(backend.ask_until(&asks(&[b"hi"]), until).await, [said]);
     }

@@ -145,10 +145,10 @@ impl Run {
         let metrics = ApiMetrics::new(&wk_telemetry::Metrics::new());
         let (store, sink) = (Arc::clone(store), Arc::clone(sink));
         let endpoint = Endpoint::over(Arc::clone(&sink) as _, settings("a"), metrics.clone());
-        let mut line = Line::new(("event", rules, 3), incoming, Arc::clone(&store) as _, endpoint, metrics);
-        line.bug = bug;
+        let mut queue = NoticeQueue::new(("event", rules, 3), incoming, Arc::clone(&store) as _, endpoint, metrics);
+        queue.bug = bug;
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
-        let process = tasks.spawn(line.run(stop.clone())).abort_handle();
+        let process = tasks.spawn(queue.run(stop.clone())).abort_handle();
         tasks.close();
         Self { store, sink, workers, settled: Arc::default(), tasks, stop, process }
     }
@@ -468,9 +468,9 @@ async fn the_spool_is_read_past_the_rows_of_a_refused_channel() {
 #[tokio::test]
 async fn a_notice_is_settled_when_every_endpoint_has_it() {
     let endpoints = vec![settings("a"), config::Endpoint { online: false, ..settings("b") }, settings("c")];
-    let (notices, lines) = open(&Config { endpoints, ..Config::default() });
+    let (notices, queues) = open(&Config { endpoints, ..Config::default() });
     assert_eq!((notices.offline.len(), notices.online.len()), (3, 2));
-    let there: Vec<bool> = lines.online.iter().map(Option::is_some).collect();
+    let there: Vec<bool> = queues.online.iter().map(Option::is_some).collect();
     assert_eq!(there, [true, false, true]);
 }
 

@@ -32,10 +32,10 @@ struct List<'a> {
     q: &'a str,
     kind: u8,
     types: Vec<(u8, String)>,
-    found: Found,
+    found: Listing,
 }
 
-enum Found {
+enum Listing {
     Rows(Rows),
     /// The cluster daemon does not answer.
     Away,
@@ -43,7 +43,7 @@ enum Found {
     Old,
 }
 
-impl Found {
+impl Listing {
     fn is_old(&self) -> bool {
         matches!(self, Self::Old)
     }
@@ -73,15 +73,15 @@ pub(super) async fn show(State(pages): State<Pages>, v: Visit) -> Response {
     let (asked, t) = (Asked::of(&v), Words(v.t));
     let (q, kind) = (asked.get("q").trim(), asked.get("type").parse().unwrap_or(0));
     let found = match timeout(PAGE_DEADLINE, find(&pages, (q, kind), asked.get("after"), !asked.get("demo").is_empty())).await {
-        Ok(Ok(rows)) => Found::Rows(rows),
-        Ok(Err(NodeError::OlderCluster)) => Found::Old,
+        Ok(Ok(rows)) => Listing::Rows(rows),
+        Ok(Err(NodeError::OlderCluster)) => Listing::Old,
         Ok(Err(err)) => {
             tracing::debug!(%err, "list of channels");
-            Found::Away
+            Listing::Away
         }
-        Err(_) => Found::Away,
+        Err(_) => Listing::Away,
     };
-    if v.is_part("away") && matches!(found, Found::Rows(_)) {
+    if v.is_part("away") && matches!(found, Listing::Rows(_)) {
         return StatusCode::RESET_CONTENT.into_response();
     }
     let types = TYPES.map(|kind| (kind, type_name(kind, t))).collect();

@@ -90,7 +90,7 @@ struct Users {
 
 #[derive(Template)]
 #[template(path = "extensions-plugin.html", blocks = ["all"])]
-struct Page<'a> {
+struct PluginPage<'a> {
     v: &'a Visit,
     here: String,
     name: String,
@@ -121,7 +121,7 @@ pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, v
         }
     };
     let calls = |of: &pb::Calls| Calls { of: of.clone(), median: texts::time(t, of.median_us), slowest: texts::time(t, of.p99_us) };
-    let page = Page {
+    let page = PluginPage {
         here: path(&["extensions", "plugins", &name]),
         head: texts::plugin_sentence(t, &of),
         up: if of.pid == 0 { String::new() } else { t.span(u64::try_from(unix_ms() - of.started_at_ms).unwrap_or(0)) },

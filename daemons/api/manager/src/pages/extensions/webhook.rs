@@ -114,7 +114,7 @@ struct Letters {
 
 #[derive(Template)]
 #[template(path = "extensions-webhook.html", blocks = ["all"])]
-struct Page<'a> {
+struct WebhookPage<'a> {
     v: &'a Visit,
     here: String,
     head: Shown,
@@ -160,7 +160,7 @@ pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, v
     let (head, advice) = texts::webhook_sentence(t, &of, now_ms);
     let waited = texts::since(now_ms, of.oldest_ms);
     let shown = if v.asked("all").is_empty() { DELIVERY_ROWS } else { usize::MAX };
-    let page = Page {
+    let page = WebhookPage {
         here: path(&["extensions", "webhooks", &name]),
         head,
         advice,

@@ -77,7 +77,7 @@ impl Filter<'_> {
 
 /// A row of the list.
 #[derive(Debug, PartialEq)]
-struct Line {
+struct MessageRow {
     at_ms: i64,
     href: String,
     from: String,
@@ -86,7 +86,7 @@ struct Line {
     is_refused: bool,
 }
 
-impl Line {
+impl MessageRow {
     fn stored(t: Lang, message: &Shown) -> Self {
         Self {
             at_ms: message.stored_ms,
@@ -113,22 +113,23 @@ impl Line {
 
 #[derive(Template)]
 #[template(path = "messages-list.html")]
-struct Page<'a> {
+struct MessageListPage<'a> {
     v: &'a Visit,
     t: Lang,
     asked: &'a Asked,
     heading: String,
     /// There are no search conditions, so the page shows the last refused messages.
     lately: bool,
-    lines: Vec<Line>,
+    lines: Vec<MessageRow>,
     /// Address of the next page with older messages. Empty: there is none.
     older: String,
 }
 
 pub(super) async fn show(State(pages): State<Pages>, Query(asked): Query<Asked>, v: Visit) -> Response {
     let t = v.t;
-    let nothing =
-        |heading: String| v.show(&Page { v: &v, t, asked: &asked, heading, lately: false, lines: Vec::new(), older: String::new() }, &[]);
+    let nothing = |heading: String| {
+        v.show(&MessageListPage { v: &v, t, asked: &asked, heading, lately: false, lines: Vec::new(), older: String::new() }, &[])
+    };
     let end_ms = ms_of(asked.until.trim());
     if end_ms.is_none() && !asked.until.trim().is_empty() {
         return nothing(t.messages_odd_time(names::name(asked.until.trim())));
@@ -144,9 +145,9 @@ pub(super) async fn show(State(pages): State<Pages>, Query(asked): Query<Asked>,
     };
     let newest_ms = asked.after().map_or(before_ms, |place| time_ms(place.message_id));
     let oldest_ms = next.as_ref().map_or(i64::MIN, |place| time_ms(place.message_id));
-    let mut lines: Vec<Line> = stored.iter().map(|message| Line::stored(t, message)).collect();
+    let mut lines: Vec<MessageRow> = stored.iter().map(|message| MessageRow::stored(t, message)).collect();
     let fitting = refused.iter().filter(|one| (oldest_ms..newest_ms).contains(&time_ms(one.message_id)) && filter.fits(one));
-    lines.extend(fitting.rev().take(LINES as usize).map(|one| Line::refused(t, one)));
+    lines.extend(fitting.rev().take(LINES as usize).map(|one| MessageRow::refused(t, one)));
     lines.sort_by_key(|line| Reverse(line.at_ms));
     let heading = match (filter.is_empty(), lines.is_empty()) {
         (true, _) => t.messages_title().to_owned(),
@@ -156,7 +157,7 @@ pub(super) async fn show(State(pages): State<Pages>, Query(asked): Query<Asked>,
         _ => t.messages_of(names::name(filter.from)),
     };
     let older = next.map_or_else(String::new, |place| older(&asked, &place));
-    v.show(&Page { v: &v, t, asked: &asked, heading, lately: filter.is_empty(), lines, older }, &[])
+    v.show(&MessageListPage { v: &v, t, asked: &asked, heading, lately: filter.is_empty(), lines, older }, &[])
 }
 
 /// Reads a page of stored messages that match, and the position of the next page.
@@ -227,7 +228,7 @@ mod tests {
         let pair = internal_id(ChannelType::PERSON, "ann", "ben");
         assert!(filter("", &pair, 1).fits(&message("ben", 1)) && filter("", "ann ben", 0).fits(&message("ben", 1)));
         assert!(filter("", "team", 0).fits(&message("team", 2)) && !filter("", "other", 0).fits(&message("team", 2)));
-        let line = Line::refused(Lang::English, &message("team", 2));
+        let line = MessageRow::refused(Lang::English, &message("team", 2));
         assert_eq!((line.what.as_str(), line.href.as_str()), ("refused: ann is not a member of team", "/web/messages/1152921504606846976"));
     }
 

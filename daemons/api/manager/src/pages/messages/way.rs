@@ -7,7 +7,7 @@ use super::super::lang::Lang;
 
 /// A step that one process has recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Hop {
+pub(super) struct TraceEntry {
     pub(super) process: InstanceName,
     pub(super) step: Step,
     /// Time of the clock that all processes of the machine share. Unit: µs.
@@ -65,74 +65,74 @@ fn before(step: Step) -> &'static [Step] {
 }
 
 /// Returns the reason if this step has refused the message.
-fn refusal(hop: &Hop) -> Option<Reason> {
-    let answers = matches!(hop.step, Step::Checked | Step::Decided | Step::Answered);
-    let reason = Reason(u8::try_from(hop.number).unwrap_or(u8::MAX));
+fn refusal(entry: &TraceEntry) -> Option<Reason> {
+    let answers = matches!(entry.step, Step::Checked | Step::Decided | Step::Answered);
+    let reason = Reason(u8::try_from(entry.number).unwrap_or(u8::MAX));
     (answers && !reason.is_success()).then_some(reason)
 }
 
-pub(super) fn outcome(hops: &[Hop]) -> Outcome {
-    let first = hops.iter().map(|hop| hop.at_us).min().unwrap_or(0);
-    let of = |step| hops.iter().filter(move |hop| hop.step == step);
-    let after = |step| of(step).map(|hop| hop.at_us - first).max();
+pub(super) fn outcome(entries: &[TraceEntry]) -> Outcome {
+    let first = entries.iter().map(|entry| entry.at_us).min().unwrap_or(0);
+    let of = |step| entries.iter().filter(move |entry| entry.step == step);
+    let after = |step| of(step).map(|entry| entry.at_us - first).max();
     Outcome {
-        known: !hops.is_empty(),
+        known: !entries.is_empty(),
         begins: of(Step::Accepted).next().is_some(),
-        refused: hops.iter().find_map(refusal),
+        refused: entries.iter().find_map(refusal),
         answered_us: after(Step::Answered),
         stored_us: after(Step::Stored),
         received_us: after(Step::Received),
-        sent: of(Step::Sent).map(|hop| hop.number).reduce(u32::saturating_add),
-        received: of(Step::Received).map(|hop| hop.number).sum(),
+        sent: of(Step::Sent).map(|entry| entry.number).reduce(u32::saturating_add),
+        received: of(Step::Received).map(|entry| entry.number).sum(),
         distributed: of(Step::Distributed).next().is_some(),
     }
 }
 
 /// Creates the rows of the diagram, one for each step, in order.
-pub(super) fn lines(t: Lang, hops: &[Hop], sender: &str) -> Vec<TraceRow> {
-    let mut hops = hops.to_vec();
-    hops.sort_by_key(|hop| (hop.step as i32, hop.at_us, hop.process));
-    let first = hops.iter().map(|hop| hop.at_us).min().unwrap_or(0);
-    let whole = hops.iter().map(|hop| hop.at_us - first).max().unwrap_or(0).max(1);
+pub(super) fn lines(t: Lang, entries: &[TraceEntry], sender: &str) -> Vec<TraceRow> {
+    let mut entries = entries.to_vec();
+    entries.sort_by_key(|entry| (entry.step as i32, entry.at_us, entry.process));
+    let first = entries.iter().map(|entry| entry.at_us).min().unwrap_or(0);
+    let whole = entries.iter().map(|entry| entry.at_us - first).max().unwrap_or(0).max(1);
     // One decimal is enough for the diagram.
     let percent = |us: u64| format!("{}.{}%", us * 1000 / whole / 10, us * 1000 / whole % 10);
-    let line = |hop: &Hop| {
+    let line = |entry: &TraceEntry| {
         let earlier =
-            |step: &Step| hops.iter().filter(|other| other.step == *step && other.at_us <= hop.at_us).map(|other| other.at_us).max();
-        let from = before(hop.step).iter().find_map(earlier).unwrap_or(hop.at_us);
-        let class = match hop.step {
-            _ if refusal(hop).is_some() => "bad",
+            |step: &Step| entries.iter().filter(|other| other.step == *step && other.at_us <= entry.at_us).map(|other| other.at_us).max();
+        let from = before(entry.step).iter().find_map(earlier).unwrap_or(entry.at_us);
+        let class = match entry.step {
+            _ if refusal(entry).is_some() => "bad",
             Step::Received => "wait",
             _ => "",
         };
         TraceRow {
-            process: if hop.step == Step::Received { t.way_devices().to_owned() } else { hop.process.to_string() },
-            what: what(t, hop, sender),
-            took: if from == hop.at_us { String::new() } else { brief(t, hop.at_us - from) },
+            process: if entry.step == Step::Received { t.way_devices().to_owned() } else { entry.process.to_string() },
+            what: what(t, entry, sender),
+            took: if from == entry.at_us { String::new() } else { brief(t, entry.at_us - from) },
             x: percent((from - first).min(whole * 99 / 100)),
-            width: percent((hop.at_us - from).max(whole / 100)),
+            width: percent((entry.at_us - from).max(whole / 100)),
             class,
         }
     };
-    hops.iter().map(line).collect()
+    entries.iter().map(line).collect()
 }
 
-fn what(t: Lang, hop: &Hop, sender: &str) -> String {
-    if let Some(reason) = refusal(hop) {
+fn what(t: Lang, entry: &TraceEntry, sender: &str) -> String {
+    if let Some(reason) = refusal(entry) {
         return t.way_refused(format!("{}, {}", reason.0, reason.name()));
     }
-    match hop.step {
-        Step::Accepted if hop.process.daemon == Daemon::Api => t.way_accepted_backend(sender),
-        Step::Answered if hop.process.daemon == Daemon::Api => t.way_answered_backend().into(),
+    match entry.step {
+        Step::Accepted if entry.process.daemon == Daemon::Api => t.way_accepted_backend(sender),
+        Step::Answered if entry.process.daemon == Daemon::Api => t.way_answered_backend().into(),
         Step::Accepted => t.way_accepted(sender),
         Step::Checked => t.way_checked(sender),
         Step::Taken => t.way_taken().into(),
         Step::Stored => t.way_stored().into(),
         Step::Decided => t.way_decided().into(),
         Step::Answered => t.way_answered(sender),
-        Step::Distributed => t.way_distributed(hop.number),
-        Step::Sent => t.way_sent(hop.number),
-        Step::Received => t.way_received(hop.number),
+        Step::Distributed => t.way_distributed(entry.number),
+        Step::Sent => t.way_sent(entry.number),
+        Step::Received => t.way_received(entry.number),
         Step::Unspecified => t.way_other().into(),
     }
 }
@@ -150,22 +150,22 @@ pub(super) fn brief(t: Lang, us: u64) -> String {
 pub(super) mod tests {
     use super::*;
 
-    pub(in super::super) fn hop(process: &str, step: Step, at_us: u64, number: u32) -> Hop {
-        Hop { process: process.parse().unwrap(), step, at_us, number }
+    pub(in super::super) fn entry(process: &str, step: Step, at_us: u64, number: u32) -> TraceEntry {
+        TraceEntry { process: process.parse().unwrap(), step, at_us, number }
     }
 
     /// The steps of a delivered message. Processes answer in any order.
-    pub(in super::super) fn whole() -> Vec<Hop> {
+    pub(in super::super) fn whole() -> Vec<TraceEntry> {
         vec![
-            hop("worker.push@0", Step::Sent, 5_000, 3),
-            hop("worker.push@0", Step::Received, 11_000, 2),
-            hop("gateway@0", Step::Accepted, 1_000, 0),
-            hop("gateway@0", Step::Answered, 4_400, 1),
-            hop("worker.user@0", Step::Checked, 1_300, 1),
-            hop("worker.channel@0", Step::Taken, 1_500, 0),
-            hop("cluster@0", Step::Stored, 4_100, 0),
-            hop("worker.channel@0", Step::Decided, 4_200, 1),
-            hop("worker.channel@0", Step::Distributed, 4_300, 4),
+            entry("worker.push@0", Step::Sent, 5_000, 3),
+            entry("worker.push@0", Step::Received, 11_000, 2),
+            entry("gateway@0", Step::Accepted, 1_000, 0),
+            entry("gateway@0", Step::Answered, 4_400, 1),
+            entry("worker.user@0", Step::Checked, 1_300, 1),
+            entry("worker.channel@0", Step::Taken, 1_500, 0),
+            entry("cluster@0", Step::Stored, 4_100, 0),
+            entry("worker.channel@0", Step::Decided, 4_200, 1),
+            entry("worker.channel@0", Step::Distributed, 4_300, 4),
         ]
     }
 
@@ -196,19 +196,19 @@ pub(super) mod tests {
 
     #[test]
     fn a_refusal_ends_the_way() {
-        let hops = [
-            hop("gateway@0", Step::Accepted, 5, 0),
-            hop("worker.user@0", Step::Checked, 900, 25),
-            hop("gateway@0", Step::Answered, 950, 25),
+        let entries = [
+            entry("gateway@0", Step::Accepted, 5, 0),
+            entry("worker.user@0", Step::Checked, 900, 25),
+            entry("gateway@0", Step::Answered, 950, 25),
         ];
-        assert_eq!(outcome(&hops).refused, Some(Reason::SEND_BAN));
-        let lines = lines(Lang::English, &hops, "ann");
+        assert_eq!(outcome(&entries).refused, Some(Reason::SEND_BAN));
+        let lines = lines(Lang::English, &entries, "ann");
         assert_eq!((lines[1].class, lines[2].class), ("bad", "bad"));
     }
 
     #[test]
     fn a_part_of_the_way_is_drawn_as_well() {
-        let one = [hop("worker.push@0", Step::Sent, 7, 1)];
+        let one = [entry("worker.push@0", Step::Sent, 7, 1)];
         let lines = lines(Lang::English, &one, "ann");
         assert_eq!((&*lines[0].x, &*lines[0].width, &*lines[0].took), ("0.0%", "0.0%", ""));
         assert_eq!([0, 99_999, 250_000, 1_200_000].map(|us| brief(Lang::English, us)), ["0.0 ms", "99.9 ms", "250 ms", "1.20 s"]);

@@ -28,7 +28,7 @@ texts! {
     barred_lift = "Lift…", "解除…";
 }
 
-struct Line {
+struct BarredRow {
     title: String,
     href: String,
     /// Kind and end: `banned until 2026-12-22 17:30 UTC, 23 h left`.
@@ -40,7 +40,7 @@ struct Line {
     lift: String,
 }
 
-impl Line {
+impl BarredRow {
     fn of(t: Lang, one: Barred, now_ms: i64) -> Self {
         let is_user = one.channel_type == u32::from(ChannelType::PERSON.0) && !one.id.contains('@');
         let href = if is_user { address_of(&one.id) } else { path(&["channels", &one.channel_type.to_string(), &one.id]) };
@@ -63,12 +63,12 @@ impl Line {
 
 #[derive(Template)]
 #[template(path = "barred.html")]
-struct Page<'a> {
+struct BarredPage<'a> {
     v: &'a Visit,
     t: Lang,
     view: &'static str,
     heading: String,
-    lines: Vec<Line>,
+    lines: Vec<BarredRow>,
     failed: Option<&'static str>,
     from: i64,
     next: Option<i64>,
@@ -88,7 +88,7 @@ pub(super) async fn show(pages: &Pages, visit: &Visit) -> Response {
         1 => t.barred_one().to_owned(),
         count => t.barred_many(t.count(count)),
     };
-    let lines = found.bars.into_iter().map(|one| Line::of(t, one, now_ms)).collect();
-    let page = Page { v: visit, t, view: "barred", heading, lines, failed, from, next: found.next };
+    let lines = found.bars.into_iter().map(|one| BarredRow::of(t, one, now_ms)).collect();
+    let page = BarredPage { v: visit, t, view: "barred", heading, lines, failed, from, next: found.next };
     visit.show(&page, &[])
 }

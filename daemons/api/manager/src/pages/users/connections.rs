@@ -39,7 +39,7 @@ const ORDERS: [(&str, SortBy, bool); 5] = [
 
 #[derive(Template)]
 #[template(path = "connections.html", blocks = ["top", "list"])]
-struct Page<'a> {
+struct ConnectionsPage<'a> {
     v: &'a Visit,
     t: Lang,
     view: &'static str,
@@ -47,7 +47,7 @@ struct Page<'a> {
     notes: Vec<String>,
     columns: Vec<Column>,
     order: &'static str,
-    lines: Vec<Line>,
+    lines: Vec<ConnectionRow>,
     next: u32,
     is_first: bool,
 }
@@ -60,7 +60,7 @@ struct Column {
 }
 
 /// A row of the list.
-struct Line {
+struct ConnectionRow {
     uid: String,
     href: String,
     device: String,
@@ -74,7 +74,7 @@ struct Line {
     kick: String,
 }
 
-impl Line {
+impl ConnectionRow {
     fn of(t: Lang, conn: Connection, now_ms: i64) -> Self {
         let href = address_of(&conn.uid);
         Self {
@@ -113,7 +113,7 @@ pub(super) async fn show(pages: &Pages, visit: &Visit) -> Response {
         notes.push(t.conns_deep().to_owned());
     }
     let now_ms = unix_ms();
-    let page = Page {
+    let page = ConnectionsPage {
         v: visit,
         t,
         view: "connections",
@@ -121,7 +121,7 @@ pub(super) async fn show(pages: &Pages, visit: &Visit) -> Response {
         notes,
         columns: columns(t),
         order,
-        lines: found.into_iter().map(|conn| Line::of(t, conn, now_ms)).collect(),
+        lines: found.into_iter().map(|conn| ConnectionRow::of(t, conn, now_ms)).collect(),
         next: if more && !is_last { behind } else { 0 },
         is_first: passed == 0,
     };

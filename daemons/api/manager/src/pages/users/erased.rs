@@ -69,7 +69,7 @@ fn stays(t: Lang, proof: &Erased) -> Vec<String> {
 
 #[derive(Template)]
 #[template(path = "erased.html", blocks = ["all"])]
-struct Page<'a> {
+struct ErasurePage<'a> {
     v: &'a Visit,
     t: Lang,
     uid: &'a str,
@@ -101,7 +101,7 @@ pub(super) async fn show(State(pages): State<Pages>, v: Visit, Path(Part(uid)): 
         Some(proof) if proof.done => t.erased_done(name(&uid)),
         Some(_) => t.erased_runs(name(&uid)),
     };
-    let page = Page { v: &v, t, uid: &uid, href: address_of(&uid), heading, proof };
+    let page = ErasurePage { v: &v, t, uid: &uid, href: address_of(&uid), heading, proof };
     let response = v.show(&page, &[("all", &|| page.as_all().render())]);
     if page.proof.is_none() { v.missing(response) } else { response }
 }

@@ -34,14 +34,14 @@ texts! {
 
 #[derive(Template)]
 #[template(path = "users.html", blocks = ["top", "list"])]
-struct Page<'a> {
+struct UserListPage<'a> {
     v: &'a Visit,
     t: Lang,
     view: &'static str,
     asked: &'a str,
     heading: String,
     notes: Vec<String>,
-    lines: Vec<Line>,
+    lines: Vec<UserRow>,
     /// The list includes users who are offline.
     all: bool,
     /// It is unknown which users are offline.
@@ -53,7 +53,7 @@ struct Page<'a> {
 
 /// A row of the list.
 #[derive(Debug, PartialEq)]
-struct Line {
+struct UserRow {
     uid: String,
     href: String,
     devices: Vec<String>,
@@ -62,7 +62,7 @@ struct Line {
     address: String,
 }
 
-impl Line {
+impl UserRow {
     fn of(t: Lang, user: Connected, now_ms: i64) -> Self {
         let mut flags: Vec<u32> = user.conns.iter().map(|conn| conn.device_flag).collect();
         flags.sort_unstable();
@@ -95,7 +95,7 @@ pub(super) async fn show(pages: &Pages, visit: &Visit) -> Response {
     let online = numbers.filter(|(_, silent)| silent.is_empty()).map(|(replies, _)| replies);
     let online = online.filter(|replies| !replies.is_empty()).map(|replies| replies.iter().map(|reply| u64::from(reply.online)).sum());
     let now_ms = unix_ms();
-    let page = Page {
+    let page = UserListPage {
         v: visit,
         t,
         view: "",
@@ -106,7 +106,7 @@ pub(super) async fn show(pages: &Pages, visit: &Visit) -> Response {
         },
         asked: &asked,
         notes,
-        lines: users.into_iter().map(|user| Line::of(t, user, now_ms)).collect(),
+        lines: users.into_iter().map(|user| UserRow::of(t, user, now_ms)).collect(),
         all,
         is_blind: no_gateway,
         is_first: after.is_empty(),
@@ -170,7 +170,7 @@ mod tests {
     fn a_user_is_one_line() {
         let conn = |device_flag, up_ms| Connection { device_flag, up_ms, peer: "192.0.2.1:5".into(), ..Connection::default() };
         let user = Connected { uid: "a/b".into(), conns: vec![conn(2, 10), conn(0, 500), conn(2, 20)] };
-        let line = Line::of(Lang::English, user, 1_500);
+        let line = UserRow::of(Lang::English, user, 1_500);
         assert_eq!((line.href.as_str(), line.since_ms, line.address.as_str()), ("/web/users/a%2Fb", 1_000, "192.0.2.1"));
         assert_eq!(line.devices, ["App", "PC"]);
     }

@@ -282,7 +282,7 @@ struct Token {
 
 #[derive(Template)]
 #[template(path = "user.html", blocks = ["all"])]
-struct Page<'a> {
+struct UserPage<'a> {
     v: &'a Visit,
     t: Lang,
     uid: &'a str,
@@ -324,7 +324,7 @@ pub(super) async fn show(State(pages): State<Pages>, visit: Visit, Path(Part(uid
         is_set: !row.token.is_empty(),
         at_ms: row.updated_at_ms,
     };
-    let page = Page {
+    let page = UserPage {
         v: &visit,
         t,
         uid: &uid,

@@ -121,7 +121,7 @@ fn explain(t: Lang, refused: &RefusedLogin, device: &str) -> (String, String) {
 
 #[derive(Template)]
 #[template(path = "refused.html", blocks = ["top", "list"])]
-struct Page<'a> {
+struct RefusedPage<'a> {
     v: &'a Visit,
     t: Lang,
     view: &'static str,
@@ -146,7 +146,7 @@ pub(super) async fn show(pages: &Pages, visit: &Visit) -> Response {
     if visit.wants("list") && !lines.is_empty() {
         mark_solved(&*pages.node, &mut lines, until).await;
     }
-    let page = Page { v: visit, t, view: "refused", heading, notes: notes(t, &silent), next, is_first: passed == 0, lines };
+    let page = RefusedPage { v: visit, t, view: "refused", heading, notes: notes(t, &silent), next, is_first: passed == 0, lines };
     visit.show(&page, &[("top", &|| page.as_top().render()), ("list", &|| page.as_list().render())])
 }
 

@@ -2,7 +2,7 @@
 
 use wk_business::node::monitor::{Noted, ProcessMetrics};
 use wk_proto::gateway::v1 as gateway;
-use wk_proto::lifecycle::v1::{HopsReply, RefusedMessage};
+use wk_proto::lifecycle::v1::{RefusedMessage, TraceReply};
 use wk_types::NodeId;
 
 use super::*;
@@ -122,7 +122,7 @@ impl Monitor for Node {
 
     async fn noted(&self, message_id: i64) -> Vec<Noted> {
         let refused = self.refused().await.into_iter().filter(|one| one.message_id == message_id).collect();
-        vec![Noted { process: "gateway@0".parse().unwrap(), reply: HopsReply { on: true, refused, ..HopsReply::default() } }]
+        vec![Noted { process: "gateway@0".parse().unwrap(), reply: TraceReply { on: true, refused, ..TraceReply::default() } }]
     }
 
     async fn refused(&self) -> Vec<RefusedMessage> {

@@ -34,7 +34,7 @@ fn group(db: &DataDb, group: GroupId, kept_max: usize) -> GroupRows {
     ranges.push((Cf::Sys, cursors.to_vec(), keys::prefix_end(&cursors)));
     let GroupRows { place } = GroupRows::new(db, group, ranges, vec![Bucket::from_index(1).unwrap()]);
     let place = Arc::into_inner(place).unwrap();
-    GroupRows { place: Arc::new(Place { kept_max, ..place }) }
+    GroupRows { place: Arc::new(GroupRanges { kept_max, ..place }) }
 }
 
 /// Writes rows in all ranges of a group. Their values contain a word.

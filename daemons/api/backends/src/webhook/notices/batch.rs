@@ -8,30 +8,30 @@ use wk_journal::suspect::{Requests, Suspect, Verdict};
 use wk_journal::trial::{Next, Trial};
 use wk_journal::{Failure, Trouble};
 
-use super::letter::{Keeper, Notice, Rules, Unit, can_divide};
+use super::body::{Keeper, Notice, Rules, Unit, can_divide};
 
-/// Units that are sent in order, as many at once as the endpoint accepts. A unit that fails alone gets a parcel of its own.
-pub(super) struct Parcel {
+/// Units that are sent in order, as many at once as the endpoint accepts. A unit that fails alone gets a batch of its own.
+pub(super) struct Batch {
     units: VecDeque<Unit>,
     trial: Trial,
     /// Number of units in the current request, or in the next one.
     sent: usize,
     /// Time of the next request. `None`: one is in flight.
     resume_at: Option<Instant>,
-    /// Set if the only unit of the parcel has failed alone.
+    /// Set if the only unit of the batch has failed alone.
     suspect: Option<Suspect>,
     /// Number of requests into which the receivers of the first message are divided.
     pub(super) pieces: usize,
 }
 
-impl Parcel {
+impl Batch {
     pub(super) fn new(units: Vec<Unit>, rules: Rules) -> Self {
-        let mut parcel = Self { units: units.into(), trial: Trial::new(rules.units()), sent: 0, resume_at: None, suspect: None, pieces: 1 };
-        parcel.sent = parcel.first();
-        parcel
+        let mut batch = Self { units: units.into(), trial: Trial::new(rules.units()), sent: 0, resume_at: None, suspect: None, pieces: 1 };
+        batch.sent = batch.first();
+        batch
     }
 
-    /// All notices of the parcel.
+    /// All notices of the batch.
     pub(super) fn notices(&self) -> impl Iterator<Item = &Notice> {
         self.units.iter().flatten()
     }
@@ -45,7 +45,7 @@ impl Parcel {
         self.units.is_empty()
     }
 
-    /// Whether the only unit of the parcel has failed alone.
+    /// Whether the only unit of the batch has failed alone.
     pub(super) fn is_suspect(&self) -> bool {
         self.suspect.is_some()
     }
@@ -64,7 +64,7 @@ impl Parcel {
         self.resume_at = self.resume_at.map(|at| at.min(now));
     }
 
-    /// All units of the parcel.
+    /// All units of the batch.
     pub(super) fn into_units(self) -> impl Iterator<Item = Unit> {
         self.units.into_iter()
     }
@@ -75,19 +75,19 @@ impl Parcel {
     }
 
     /// Marks the request as in flight.
-    pub(super) fn is_sent(&mut self) {
+    pub(super) fn mark_sent(&mut self) {
         self.resume_at = None;
     }
 
     /// Returns the units of the next request as done, because there is nothing to send for them.
-    pub(super) fn say_nothing(&mut self) -> Vec<Unit> {
+    pub(super) fn take_unsent(&mut self) -> Vec<Unit> {
         let silent = self.units.drain(..self.sent).collect();
         self.sent = self.first();
         silent
     }
 
     /// Uses fewer units for the next request, because it would be too long.
-    pub(super) fn say_less(&mut self) {
+    pub(super) fn send_fewer(&mut self) {
         let failure = Failure { trouble: Trouble::TooMuch, reason: String::new(), retry_after: None };
         self.trial.failed(self.sent, &failure);
         self.sent = self.first();
@@ -179,24 +179,22 @@ mod tests {
     fn one_that_fails_is_alone_in_the_end() {
         let refused = Failure { trouble: Trouble::Refused, reason: String::new(), retry_after: None };
         for bad in 1..=9 {
-            let (now, mut parcel, mut taken) = (Instant::now(), Parcel::new((1..=9).map(unit).collect(), Rules::Online), Vec::new());
+            let (now, mut batch, mut taken) = (Instant::now(), Batch::new((1..=9).map(unit).collect(), Rules::Online), Vec::new());
             loop {
-                if !numbers(parcel.next()).contains(&bad) {
-                    taken.extend(numbers(&parcel.taken(Duration::ZERO, now)));
-                } else if parcel.failed(&refused, now) {
+                if !numbers(batch.next()).contains(&bad) {
+                    taken.extend(numbers(&batch.taken(Duration::ZERO, now)));
+                } else if batch.failed(&refused, now) {
                     break;
                 }
             }
-            assert_eq!((taken, numbers(&parcel.others())), ((1..bad).collect(), (bad + 1..=9).collect()));
-            assert!(
-                parcel.judge(&refused, (Requests::default(), 3), now).is_none() && parcel.is_suspect() && parcel.resume_at() == Some(now)
-            );
+            assert_eq!((taken, numbers(&batch.others())), ((1..bad).collect(), (bad + 1..=9).collect()));
+            assert!(batch.judge(&refused, (Requests::default(), 3), now).is_none() && batch.is_suspect() && batch.resume_at() == Some(now));
         }
     }
 
     #[test]
     fn what_is_too_old_goes() {
-        let mut parcel = Parcel::new((1..=4).map(unit).collect(), Rules::Online);
-        assert_eq!((numbers(&parcel.expired(3, Instant::now())), numbers(parcel.next())), (vec![1, 2], vec![3, 4]));
+        let mut batch = Batch::new((1..=4).map(unit).collect(), Rules::Online);
+        assert_eq!((numbers(&batch.expired(3, Instant::now())), numbers(batch.next())), (vec![1, 2], vec![3, 4]));
     }
 }

@@ -19,8 +19,8 @@ use wk_link::item::{Body as _, Online};
 use wk_rpc::clock::unix_ms;
 use wk_telemetry::RateLimited;
 
-use super::letter::{Keeper, Next, Notice, Rules, Said, Unit};
-use super::parcel::Parcel;
+use super::batch::Batch;
+use super::body::{Encoded, Keeper, Next, Notice, Rules, Unit};
 use super::store::Store;
 use super::{HELD_MAX, Held};
 use crate::limits::{SPOOL_AGE_MAX, SPOOL_READ_MAX, WEBHOOK_BODY_BYTES_MAX, WEBHOOK_IN_DOUBT_MAX};
@@ -43,7 +43,7 @@ static FAILURES: RateLimited = RateLimited::every(Duration::from_secs(5));
 
 /// Result of a request.
 struct Answer {
-    parcel: u64,
+    batch: u64,
     /// Number of this request.
     number: u64,
     /// Number of the newest request that was already accepted when this one began.
@@ -59,8 +59,8 @@ struct Dead {
     reason: String,
 }
 
-/// INVARIANT: notices are in this order: parcels in flight, `queue`, rows of the spool that are not in it, `later`.
-pub(super) struct Line {
+/// INVARIANT: notices are in this order: batches in flight, `queue`, rows of the spool that are not in it, `later`.
+pub(super) struct NoticeQueue {
     event: &'static str,
     rules: Rules,
     refusals_max: u32,
@@ -71,15 +71,15 @@ pub(super) struct Line {
     skips: watch::Receiver<u64>,
     /// Requests in flight.
     posts: JoinSet<Answer>,
-    parcels: BTreeMap<u64, Parcel>,
-    last_parcel: u64,
+    batches: BTreeMap<u64, Batch>,
+    last_batch: u64,
     /// Numbers of the last request and of the newest accepted one.
     requests: Requests,
     /// A unit failed alone, and nothing was accepted since.
     only_fails: bool,
     /// Time of the last accepted request.
     taken_at: Option<Instant>,
-    /// Parcel that is sent as a test while the endpoint may be refusing everything, and the number of notices with the same key that were before it
+    /// Batch that is sent as a test while the endpoint may be refusing everything, and the number of notices with the same key that were before it
     /// in the queue.
     probe: Option<(u64, usize)>,
     /// Earliest time of the next probe.
@@ -108,13 +108,13 @@ pub(super) struct Line {
     store_at: Instant,
     /// While the disk is full, notices are not written until this time. Rows are still read and removed.
     keep_at: Instant,
-    bury_at: Instant,
+    store_dead_at: Instant,
     look_at: Instant,
     /// A fixed bug that is brought back for tests.
     pub(super) bug: Option<Bug>,
 }
 
-impl Line {
+impl NoticeQueue {
     pub(super) fn new(
         (event, rules, refusals_max): (&'static str, Rules, u32),
         incoming: mpsc::Receiver<Held>,
@@ -133,8 +133,8 @@ impl Line {
             endpoint,
             metrics,
             posts: JoinSet::new(),
-            parcels: BTreeMap::new(),
-            last_parcel: 0,
+            batches: BTreeMap::new(),
+            last_batch: 0,
             requests: Requests::default(),
             only_fails: false,
             taken_at: None,
@@ -153,7 +153,7 @@ impl Line {
             held_since: None,
             store_at: now,
             keep_at: now,
-            bury_at: now,
+            store_dead_at: now,
             look_at: now + LOOK_EVERY,
             bug: None,
         }
@@ -193,7 +193,7 @@ impl Line {
             self.answered(answer);
         }
         self.store_at = Instant::now();
-        (self.keep_at, self.bury_at) = (self.store_at, self.store_at);
+        (self.keep_at, self.store_dead_at) = (self.store_at, self.store_at);
         self.tidy(Duration::ZERO).await;
     }
 
@@ -218,10 +218,10 @@ impl Line {
         if self.behind { self.later.push_back(notice) } else { self.queue.push_back(notice) }
     }
 
-    /// Whether another parcel can be sent. Units that failed alone do not count towards the limit of the others.
+    /// Whether another batch can be sent. Units that failed alone do not count towards the limit of the others.
     fn has_room(&self) -> bool {
         let suspects = self.suspects();
-        self.parcels.len() - suspects < self.rules.requests() && suspects < WEBHOOK_IN_DOUBT_MAX
+        self.batches.len() - suspects < self.rules.requests() && suspects < WEBHOOK_IN_DOUBT_MAX
     }
 
     /// Whether rows of the spool may be read. If nothing was accepted for a minute, only a few are read, because notices in memory cannot be written
@@ -234,7 +234,7 @@ impl Line {
     }
 
     fn suspects(&self) -> usize {
-        self.parcels.values().filter(|parcel| parcel.is_suspect()).count()
+        self.batches.values().filter(|batch| batch.is_suspect()).count()
     }
 
     /// Whether the endpoint may be refusing everything.
@@ -245,7 +245,7 @@ impl Line {
     /// Starts as many requests as allowed. Returns when the next one can start.
     fn post(&mut self) -> Option<Instant> {
         let now = Instant::now();
-        let due = self.parcels.iter().filter(|(_, parcel)| parcel.resume_at().is_some_and(|at| at <= now)).map(|(number, _)| *number);
+        let due = self.batches.iter().filter(|(_, batch)| batch.resume_at().is_some_and(|at| at <= now)).map(|(number, _)| *number);
         for number in due.collect::<Vec<_>>() {
             self.send(number);
         }
@@ -254,8 +254,8 @@ impl Line {
         while self.has_room() {
             match self.next(now) {
                 Next::Units(units) => {
-                    self.parcels.insert(self.last_parcel, Parcel::new(units, self.rules));
-                    self.send(self.last_parcel);
+                    self.batches.insert(self.last_batch, Batch::new(units, self.rules));
+                    self.send(self.last_batch);
                 }
                 Next::Wait(until) => {
                     wake = Some(until);
@@ -267,49 +267,49 @@ impl Line {
                 }
             }
         }
-        self.parcels.values().filter_map(Parcel::resume_at).chain(wake).min()
+        self.batches.values().filter_map(Batch::resume_at).chain(wake).min()
     }
 
-    /// Returns the units of the next parcel.
+    /// Returns the units of the next batch.
     fn next(&mut self, now: Instant) -> Next {
-        let busy: HashSet<u64> = self.parcels.values().flat_map(Parcel::notices).map(|notice| notice.key).collect();
-        self.last_parcel += 1;
+        let busy: HashSet<u64> = self.batches.values().flat_map(Batch::notices).map(|notice| notice.key).collect();
+        self.last_batch += 1;
         if !self.is_unsure() {
             return self.rules.next(&mut self.queue, now, busy);
         }
-        if self.probe.is_some_and(|(number, _)| self.parcels.contains_key(&number)) {
+        if self.probe.is_some_and(|(number, _)| self.batches.contains_key(&number)) {
             // The answer to the probe wakes this task.
             return Next::Wait(now + LOOK_EVERY);
         }
         if now < self.probe_at {
             return Next::Wait(self.probe_at);
         }
-        let any = self.parcels.values().any(|parcel| parcel.needs_others(now));
+        let any = self.batches.values().any(|batch| batch.needs_others(now));
         let Some((unit, before)) = Rules::probe(&mut self.queue, &busy, (any, self.probes)) else { return Next::Empty };
-        self.probe = Some((self.last_parcel, before));
+        self.probe = Some((self.last_batch, before));
         Next::Units(vec![unit])
     }
 
-    /// Starts the next request of a parcel.
+    /// Starts the next request of a batch.
     fn send(&mut self, number: u64) {
-        let Some(mut parcel) = self.parcels.remove(&number) else { return };
-        while !parcel.is_empty() {
-            let (said, pieces) = self.rules.say(&parcel.next(), parcel.pieces, WEBHOOK_BODY_BYTES_MAX);
-            parcel.pieces = pieces;
-            let bodies = match said {
-                Said::Bodies(bodies) => bodies,
-                Said::TooMuch => {
-                    parcel.say_less();
+        let Some(mut batch) = self.batches.remove(&number) else { return };
+        while !batch.is_empty() {
+            let (encoded, pieces) = self.rules.encode(&batch.next(), batch.pieces, WEBHOOK_BODY_BYTES_MAX);
+            batch.pieces = pieces;
+            let bodies = match encoded {
+                Encoded::Bodies(bodies) => bodies,
+                Encoded::TooMuch => {
+                    batch.send_fewer();
                     continue;
                 }
-                Said::Nothing => {
-                    self.done(parcel.say_nothing());
+                Encoded::Nothing => {
+                    self.done(batch.take_unsent());
                     continue;
                 }
             };
-            parcel.is_sent();
-            let apart = parcel.is_suspect();
-            self.parcels.insert(number, parcel);
+            batch.mark_sent();
+            let apart = batch.is_suspect();
+            self.batches.insert(number, batch);
             self.requests.begun += 1;
             let Requests { begun, taken } = self.requests;
             let (event, endpoint, began) = (self.event, Arc::clone(&self.endpoint), Instant::now());
@@ -321,23 +321,23 @@ impl Line {
                         break;
                     }
                 }
-                Answer { parcel: number, number: begun, taken, outcome, took: began.elapsed() }
+                Answer { batch: number, number: begun, taken, outcome, took: began.elapsed() }
             });
             return;
         }
     }
 
     fn answered(&mut self, answer: Result<Answer, JoinError>) {
-        let Ok(Answer { parcel: at, number, taken, outcome, took }) = answer else { return };
+        let Ok(Answer { batch: at, number, taken, outcome, took }) = answer else { return };
         let now = Instant::now();
         if outcome.is_ok() {
             self.takes_again(number, now);
         }
-        // A parcel that was skipped is already gone.
-        let Some(mut parcel) = self.parcels.remove(&at) else { return };
+        // A batch that was skipped is already gone.
+        let Some(mut batch) = self.batches.remove(&at) else { return };
         match outcome {
             Ok(()) => {
-                let taken = parcel.taken(took, now);
+                let taken = batch.taken(took, now);
                 self.metrics.webhook_notices.inc_by(notices(&taken));
                 self.done(taken);
             }
@@ -346,52 +346,52 @@ impl Line {
                     let (endpoint, event, reason) = (self.endpoint.name(), self.event, &failure.reason);
                     tracing::warn!(endpoint, event, reason, suppressed, "webhook failed");
                 }
-                let is_alone = parcel.failed(&failure, now);
-                let expired = parcel.expired(now_ms().saturating_sub(millis(SPOOL_AGE_MAX)), now);
+                let is_alone = batch.failed(&failure, now);
+                let expired = batch.expired(now_ms().saturating_sub(millis(SPOOL_AGE_MAX)), now);
                 self.metrics.webhook_lost.inc_by(notices(&expired));
                 if is_alone && expired.is_empty() {
-                    return self.failed_alone((at, parcel), &failure, Requests { taken, ..self.requests });
+                    return self.failed_alone((at, batch), &failure, Requests { taken, ..self.requests });
                 }
                 self.done(expired);
             }
         }
-        if !parcel.is_empty() {
-            self.parcels.insert(at, parcel);
+        if !batch.is_empty() {
+            self.batches.insert(at, batch);
         }
     }
 
-    /// Handles an accepted request. After an outage, parcels that failed during it are sent at once.
+    /// Handles an accepted request. After an outage, batches that failed during it are sent at once.
     fn takes_again(&mut self, number: u64, now: Instant) {
         self.requests.taken = self.requests.taken.max(number);
         if self.probes >= PROBES {
-            self.parcels.values_mut().for_each(|parcel| parcel.hurry(now));
+            self.batches.values_mut().for_each(|batch| batch.hurry(now));
         }
         (self.probes, self.only_fails, self.taken_at) = (0, false, Some(now));
         self.pauses.answers();
     }
 
-    /// Handles a unit that failed when it was sent alone. It stays in its parcel and blocks later notices with its key. If another unit had already
+    /// Handles a unit that failed when it was sent alone. It stays in its batch and blocks later notices with its key. If another unit had already
     /// failed alone and nothing was accepted since, this one goes back to the queue.
-    fn failed_alone(&mut self, (at, mut parcel): (u64, Parcel), failure: &Failure, requests: Requests) {
+    fn failed_alone(&mut self, (at, mut batch): (u64, Batch), failure: &Failure, requests: Requests) {
         let now = Instant::now();
         let before = self.probe.take_if(|(number, _)| *number == at).map_or(0, |(_, before)| before);
         let others_fail = self.is_unsure();
         self.only_fails = true;
-        if !parcel.is_suspect() && others_fail {
-            self.give_back(parcel.into_units().collect(), before);
+        if !batch.is_suspect() && others_fail {
+            self.give_back(batch.into_units().collect(), before);
             self.probes += 1;
             if self.probes.is_multiple_of(PROBES) {
                 self.probe_at = now + self.pauses.longer(failure);
             }
             return;
         }
-        self.give_back(parcel.others(), 0);
-        match parcel.judge(failure, (requests, self.refusals_max), now) {
+        self.give_back(batch.others(), 0);
+        match batch.judge(failure, (requests, self.refusals_max), now) {
             None => {
-                if parcel.needs_others(now) {
+                if batch.needs_others(now) {
                     self.probe_at = now;
                 }
-                self.parcels.insert(at, parcel);
+                self.batches.insert(at, batch);
             }
             Some((unit, attempts)) => {
                 self.endpoint.forget_refusal();
@@ -429,7 +429,7 @@ impl Line {
     /// Drops all waiting notices for an operator who wants only new ones. The spool is already empty.
     fn skip(&mut self) {
         self.probe = None;
-        let waiting = std::mem::take(&mut self.parcels).into_values().flat_map(Parcel::into_units);
+        let waiting = std::mem::take(&mut self.batches).into_values().flat_map(Batch::into_units);
         let queued = self.queue.drain(..).chain(self.later.drain(..)).map(|notice| vec![notice]);
         let all: Vec<Unit> = waiting.chain(queued).collect();
         self.done(all);
@@ -438,7 +438,7 @@ impl Line {
     fn deadline(&self, wake: Option<Instant>) -> Instant {
         let spool = self.held_since.map(|since| (since + HELD_MAX).max(self.store_at).max(self.keep_at));
         let now = Instant::now();
-        let retry = [self.store_at, self.bury_at].into_iter().filter(|at| *at > now).min();
+        let retry = [self.store_at, self.store_dead_at].into_iter().filter(|at| *at > now).min();
         [wake, spool, retry].into_iter().flatten().fold(self.look_at.max(self.store_at), Instant::min)
     }
 
@@ -448,8 +448,8 @@ impl Line {
         if now < self.store_at {
             return;
         }
-        if now >= self.bury_at {
-            self.bury().await;
+        if now >= self.store_dead_at {
+            self.store_dead().await;
         }
         if now >= self.keep_at && self.held_since.is_some_and(|since| since + held_max <= now) {
             self.keep(held_max).await;

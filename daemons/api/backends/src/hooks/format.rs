@@ -15,7 +15,7 @@ use crate::misspelled::is_misspelled;
 
 /// Decision of the backend about one message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Said {
+pub(super) enum Decision {
     /// The message may be sent.
     Allow,
     /// The message may not be sent.
@@ -73,7 +73,7 @@ pub(super) fn body(asks: &[Ask<'_>], now_s: i64) -> Bytes {
 }
 
 /// Reads the answer, with one decision for each of `messages` messages.
-pub(super) fn read(answer: &[u8], messages: usize) -> Result<Vec<Result<Said, Fault>>, Fault> {
+pub(super) fn read(answer: &[u8], messages: usize) -> Result<Vec<Result<Decision, Fault>>, Fault> {
     let text = answer.strip_prefix(b"\xef\xbb\xbf").unwrap_or(answer);
     let Ok(Value::Array(answers)) = serde_json::from_slice(text) else { return Err(Fault::NoArray) };
     if answers.len() != messages {
@@ -82,7 +82,7 @@ pub(super) fn read(answer: &[u8], messages: usize) -> Result<Vec<Result<Said, Fa
     Ok(answers.iter().map(said).collect())
 }
 
-fn said(answer: &Value) -> Result<Said, Fault> {
+fn said(answer: &Value) -> Result<Decision, Fault> {
     // Some languages write their keys with capital letters.
     let field = |name: &str| {
         let fields = answer.as_object()?.iter();
@@ -103,12 +103,12 @@ fn said(answer: &Value) -> Result<Said, Fault> {
     if !allow {
         let reason = field("reason").map_or(Some(u64::from(Reason::NOT_ALLOW_SEND.0)), Value::as_u64);
         let reason = reason.and_then(|reason| u8::try_from(reason).ok()).filter(|reason| *reason > Reason::SUCCESS.0);
-        return reason.map(|reason| Said::Refuse(Reason(reason))).ok_or(Fault::Reason);
+        return reason.map(|reason| Decision::Refuse(Reason(reason))).ok_or(Fault::Reason);
     }
     let Some(payload) = field("payload") else {
-        return instead_of("payload", |value| new_payload(value).is_some()).map_or(Ok(Said::Allow), Err);
+        return instead_of("payload", |value| new_payload(value).is_some()).map_or(Ok(Decision::Allow), Err);
     };
-    new_payload(payload).map(Said::Change).ok_or(Fault::Payload)
+    new_payload(payload).map(Decision::Change).ok_or(Fault::Payload)
 }
 
 fn new_payload(value: &Value) -> Option<Vec<u8>> {
@@ -148,13 +148,13 @@ mod tests {
     fn answers_mean_what_they_say() {
         let one = |answer: &str| read(format!("\u{feff}[{answer}]").as_bytes(), 1).expect("an array").remove(0);
         for (answer, said) in [
-            (r#"{"allow":true}"#, Said::Allow),
-            (r#"{"Allow":1,"payload":null,"note":"fine"}"#, Said::Allow),
-            (r#"{"allow":false}"#, Said::Refuse(Reason::NOT_ALLOW_SEND)),
-            (r#"{"allow":0,"reason":25,"payload":"aG8="}"#, Said::Refuse(Reason::SEND_BAN)),
-            (r#"{"allow":true,"payload":"aG8="}"#, Said::Change(b"ho".to_vec())),
+            (r#"{"allow":true}"#, Decision::Allow),
+            (r#"{"Allow":1,"payload":null,"note":"fine"}"#, Decision::Allow),
+            (r#"{"allow":false}"#, Decision::Refuse(Reason::NOT_ALLOW_SEND)),
+            (r#"{"allow":0,"reason":25,"payload":"aG8="}"#, Decision::Refuse(Reason::SEND_BAN)),
+            (r#"{"allow":true,"payload":"aG8="}"#, Decision::Change(b"ho".to_vec())),
             // Additional fields of the backend.
-            (r#"{"allow":true,"allowed_by":"ann","payloads":7,"alow":false}"#, Said::Allow),
+            (r#"{"allow":true,"allowed_by":"ann","payloads":7,"alow":false}"#, Decision::Allow),
         ] {
             assert_eq!(one(answer).ok(), Some(said), "{answer}");
         }

@@ -89,7 +89,7 @@ pub(super) enum Next {
 }
 
 /// Result of building the bodies for some units.
-pub(super) enum Said {
+pub(super) enum Encoded {
     /// There is nothing to send: the units are done.
     Nothing,
     /// One body, or several for a message with many receivers.
@@ -158,15 +158,15 @@ impl Rules {
 
     /// Builds the bodies for these units, each of at most `bytes_max`. The receivers of one message are divided into at least `pieces` bodies. The
     /// second value is the actual number.
-    pub(super) fn say(self, units: &[&Unit], mut pieces: usize, bytes_max: usize) -> (Said, usize) {
+    pub(super) fn encode(self, units: &[&Unit], mut pieces: usize, bytes_max: usize) -> (Encoded, usize) {
         loop {
             let bodies = self.bodies(units, pieces);
             let is_long = bodies.iter().any(|body| body.len() > bytes_max);
             match units {
-                _ if bodies.is_empty() => return (Said::Nothing, pieces),
-                [_, _, ..] if is_long => return (Said::TooMuch, pieces),
+                _ if bodies.is_empty() => return (Encoded::Nothing, pieces),
+                [_, _, ..] if is_long => return (Encoded::TooMuch, pieces),
                 [unit] if is_long && can_divide(unit, pieces) => pieces *= 2,
-                _ => return (Said::Bodies(bodies), pieces),
+                _ => return (Encoded::Bodies(bodies), pieces),
             }
         }
     }
@@ -369,14 +369,14 @@ mod tests {
         let names: Vec<&str> = uids.iter().map(String::as_str).collect();
         let unit = vec![notice(7, ChannelType::GROUP, &names, None)];
         let rules = Rules::Offline { compress_above: usize::MAX, node: NodeId(1), types: Types::ALL, batch: None };
-        let (Said::Bodies(bodies), pieces) = rules.say(&[&unit], 1, 7 << 19) else { unreachable!("there is something to say") };
+        let (Encoded::Bodies(bodies), pieces) = rules.encode(&[&unit], 1, 7 << 19) else { unreachable!("there is something to say") };
         assert!(bodies.len() == pieces && bodies.iter().all(|body| body.len() < 7 << 19), "{pieces}");
         let told = bodies.iter().flat_map(|body| {
             let told: serde_json::Value = serde_json::from_slice(body).expect("JSON");
             told["to_uids"].as_array().cloned().expect("receivers")
         });
         assert!(told.eq(uids.iter().map(|uid| serde_json::Value::from(uid.as_str()))));
-        assert!(matches!(rules.say(&[&unit, &unit], 1, 7 << 19).0, Said::TooMuch) && !can_divide(&unit, 1_000));
+        assert!(matches!(rules.encode(&[&unit, &unit], 1, 7 << 19).0, Encoded::TooMuch) && !can_divide(&unit, 1_000));
     }
 
     #[test]

@@ -10,9 +10,9 @@ use wk_journal::spool::{Item, Place, Row, Unwritten, rows};
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
 
-use super::{Dead, FAILURES, Line, millis, now_ms};
+use super::{Dead, FAILURES, NoticeQueue, millis, now_ms};
 use crate::limits::{SPOOL_AGE_MAX, SPOOL_BYTES_MAX, SPOOL_HELD_BYTES_MAX, SPOOL_PAGE_ROWS};
-use crate::webhook::notices::letter::{Keeper, Notice, Said};
+use crate::webhook::notices::body::{Encoded, Keeper, Notice};
 
 /// Pause before the store is used again after a failure.
 const STORE_PAUSE: std::time::Duration = std::time::Duration::from_secs(1);
@@ -23,11 +23,11 @@ const CUT_ROWS: u32 = 500;
 /// Largest body in a dead letter. The cluster refuses letters of more than 3 MiB. Unit: bytes.
 const LETTER_BYTES_MAX: usize = 2 << 20;
 
-impl Line {
+impl NoticeQueue {
     /// Writes notices that workers have kept for too long to the spool. Notices in flight stay in memory too, all others leave it.
     pub(super) async fn keep(&mut self, held_max: std::time::Duration) {
         let now = Instant::now();
-        let under_way = || self.parcels.values().flat_map(|parcel| parcel.notices()).chain(self.dead.iter().flat_map(|dead| &dead.unit));
+        let under_way = || self.batches.values().flat_map(|batch| batch.notices()).chain(self.dead.iter().flat_map(|dead| &dead.unit));
         let all = || under_way().chain(&self.queue).chain(&self.later);
         let oldest = all().filter_map(|notice| if let Keeper::Worker(held) = &notice.keeper { Some(held.since) } else { None }).min();
         self.held_since = oldest;
@@ -43,7 +43,7 @@ impl Line {
         match self.store.put(&[first.as_slice(), second.as_slice()].concat()).await {
             Ok(places) => {
                 let places = first.iter().zip(places).flat_map(|(row, place)| std::iter::repeat_n(place, row.len()));
-                self.are_kept(places.collect());
+                self.mark_stored(places.collect());
                 self.behind |= !waiting.is_empty();
                 self.held_since = None;
             }
@@ -59,10 +59,10 @@ impl Line {
     }
 
     /// Records the `places` of notices in flight that are now in the spool.
-    fn are_kept(&mut self, places: Vec<Place>) {
+    fn mark_stored(&mut self, places: Vec<Place>) {
         let mut places = places.into_iter();
-        let parcels = self.parcels.values_mut().flat_map(|parcel| parcel.notices_mut());
-        for notice in parcels.chain(self.dead.iter_mut().flat_map(|dead| &mut dead.unit)) {
+        let batches = self.batches.values_mut().flat_map(|batch| batch.notices_mut());
+        for notice in batches.chain(self.dead.iter_mut().flat_map(|dead| &mut dead.unit)) {
             if matches!(notice.keeper, Keeper::Row(_)) {
                 continue;
             }
@@ -94,7 +94,7 @@ impl Line {
     }
 
     /// Stores dead letters. Until that succeeds, their notices are kept like all others.
-    pub(super) async fn bury(&mut self) {
+    pub(super) async fn store_dead(&mut self) {
         if self.dead.is_empty() {
             return;
         }
@@ -107,13 +107,13 @@ impl Line {
                     self.done(vec![unit]);
                 }
             }
-            Err(err) => self.bury_at = self.refused(&err),
+            Err(err) => self.store_dead_at = self.refused(&err),
         }
     }
 
     /// Returns the dead letter of an event, or several for a message with many receivers.
     fn letters(&self, dead: &Dead) -> Vec<pb::DeadLetter> {
-        let (Said::Bodies(bodies), _) = self.rules.say(&[&dead.unit], 1, LETTER_BYTES_MAX) else { return Vec::new() };
+        let (Encoded::Bodies(bodies), _) = self.rules.encode(&[&dead.unit], 1, LETTER_BYTES_MAX) else { return Vec::new() };
         let row = dead.unit.iter().find_map(|notice| if let Keeper::Row((at, _)) = notice.keeper { Some(at) } else { None });
         let (time_ms, given_up_ms) = (row.unwrap_or_else(now_ms), now_ms());
         let letter = |body: Bytes| {

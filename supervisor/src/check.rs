@@ -125,7 +125,9 @@ fn disks(config: &Config) -> Option<Finding> {
 
 /// Checks that a folder exists or can be created, and that no other user can replace its content.
 fn folder(run_as: &RunAs, what: &'static str, path: &Path) -> Finding {
-    let (there, shown, name) = (nearest(path), path.display(), &run_as.judge.name);
+    let there = nearest(path);
+    let shown = path.display();
+    let name = &run_as.judge.name;
     if let Some((why, next)) = run_as.closed(path) {
         return error("folder", format!("{what} {shown} {why}"), next);
     }

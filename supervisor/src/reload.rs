@@ -251,8 +251,10 @@ mod tests {
     fn what_waits_for_the_next_supervisor_keeps_its_value_and_is_named() {
         let old = wk_config::Config::default();
         let mut new = old.clone();
-        (new.workers.one_process, new.cluster.node_id, new.data_dir, new.tag.expire) =
-            (true, 7, "/elsewhere".into(), std::time::Duration::from_secs(1));
+        new.workers.one_process = true;
+        new.cluster.node_id = 7;
+        new.data_dir = "/elsewhere".into();
+        new.tag.expire = std::time::Duration::from_secs(1);
         let (json, waiting) = holding(&new.to_json(), &own(&old.to_json()));
         assert_eq!(waiting, ["cluster.nodeId", "dataDir", "workers.oneProcess"]);
         let held = wk_config::Config::from_json(&json).unwrap();

@@ -227,7 +227,9 @@ mod tests {
     #[test]
     fn second_supervisor_is_refused_with_the_pid_of_the_first() {
         let base = tempfile::tempdir().unwrap();
-        let (run, data, logs) = (base.path().join("run"), base.path().join("data"), base.path().join("logs"));
+        let run = base.path().join("run");
+        let data = base.path().join("data");
+        let logs = base.path().join("logs");
         let first = Runtime::open(&run, &data, &logs).unwrap();
         let error = Runtime::open(&run, &data, &logs).unwrap_err().to_string();
         assert!(error.contains(&format!("pid {}", std::process::id())) && !error.contains("cluster.nodeId"), "{error}");

@@ -125,9 +125,13 @@ struct Port {
 impl Port {
     /// Answers the requests of a connection until it ends, or until `closing` is cancelled and no request is in flight.
     async fn talk(self, conn: Conn, peer: SocketAddr, closing: CancellationToken) {
-        let (router, place, is_sealed) = (self.router, Arc::clone(conn.place()), self.secure.is_some());
+        let router = self.router;
+        let place = Arc::clone(conn.place());
+        let is_sealed = self.secure.is_some();
         let answer = move |request: hyper::Request<Incoming>| {
-            let (router, place, mut request) = (router.clone(), Arc::clone(&place), request.map(Body::new));
+            let router = router.clone();
+            let place = Arc::clone(&place);
+            let mut request = request.map(Body::new);
             request.extensions_mut().insert(ConnectInfo(Peer(peer)));
             place.begin(request.extensions_mut());
             async move {

@@ -149,8 +149,14 @@ impl Parts {
     fn new(context: &Context, metrics: ApiMetrics) -> Result<Self, Failure> {
         let config = Arc::new(Config::new(context.config()).or_exit(Exit::BadConfig)?);
         let (public, manager) = (port::public(context)?, context.listener("manager").map(TcpListener::from));
-        let (edges, tasks, table, data) = (CancellationToken::new(), TaskTracker::new(), context.table(), context.cluster());
-        let (gate, bounds, answers, verdicts) = (Gate::default(), Bounds::default(), Answers::default(), Verdicts::default());
+        let edges = CancellationToken::new();
+        let tasks = TaskTracker::new();
+        let table = context.table();
+        let data = context.cluster();
+        let gate = Gate::default();
+        let bounds = Bounds::default();
+        let answers = Answers::default();
+        let verdicts = Verdicts::default();
         let links = open_links(context, &verdicts, &tasks, &edges);
         let outcomes = Outcomes::new(context.incarnation());
         let (notices, queues) = notices::open(&config.webhook);
@@ -160,7 +166,10 @@ impl Parts {
         let incoming = Incoming { answers: answers.clone(), outcomes: outcomes.clone(), notices, hooks, pulls };
         let incoming = LinkServer::new(context.instance(), context.incarnation(), Arc::new(incoming));
         context.set_in_flight_source({
-            let (links, incoming, bounds, pending) = (links.clone(), incoming.clone(), bounds.clone(), metrics.webhook_pending.clone());
+            let links = links.clone();
+            let incoming = incoming.clone();
+            let bounds = bounds.clone();
+            let pending = metrics.webhook_pending.clone();
             move || InFlight {
                 unsettled: links.unsettled() + incoming.unsettled() + u64::try_from(bounds.requests()).unwrap_or(0),
                 pending_webhooks: u64::try_from(pending.get()).unwrap_or(0),
@@ -168,7 +177,9 @@ impl Parts {
             }
         });
         let (owners, ids) = (Owners::new(table.clone(), metrics.owner_retries.clone()), open_ids(context, &data, &tasks, &edges));
-        let (me, registry, failures) = (context.instance(), context.metrics().clone(), metrics.gather_failures.clone());
+        let me = context.instance();
+        let registry = context.metrics().clone();
+        let failures = metrics.gather_failures.clone();
         let monitor = Arc::new(Neighbours { data: data.clone(), owners: owners.clone(), me, registry, failures });
         let api = Api::from(Shared {
             node: Arc::new(LiveNode { data: data.clone(), owners, ids, links, answers, outcomes }),
@@ -221,7 +232,9 @@ impl Parts {
 /// Message ids of the api, whose lease is renewed until the links end.
 fn open_ids(context: &Context, data: &ClusterData, tasks: &TaskTracker, edges: &CancellationToken) -> IdSupply {
     let ids = IdSupply::new(context.incarnation(), IdSide::Api);
-    let (leased, data, edges) = (ids.clone(), data.clone(), edges.clone());
+    let leased = ids.clone();
+    let data = data.clone();
+    let edges = edges.clone();
     tasks.spawn(async move { edges.run_until_cancelled(leased.keep_leased(&data, |_| {})).await });
     ids
 }
@@ -230,7 +243,9 @@ fn open_ids(context: &Context, data: &ClusterData, tasks: &TaskTracker, edges: &
 fn open_imports(context: &Context, api: &Api, data: &ClusterData) -> Imports {
     let shown = Shown { node: Arc::clone(&api.node), turns: api.turns.clone(), most: api.config.conversations_max };
     let owners = Owners::new(api.table.clone(), api.metrics.owner_retries.clone());
-    let (me, retention, threads) = (api.config.node, context.config().retention.clone(), api.threads.clone());
+    let me = api.config.node;
+    let retention = context.config().retention.clone();
+    let threads = api.threads.clone();
     let advice = context.config().api_is_local();
     context.component(IMPORT).serving();
     let told = context.clone();
@@ -305,7 +320,9 @@ async fn start(context: &Context, parts: &Parts, running: &mut Running) -> Resul
         parts.tasks.spawn(async move { edges.run_until_cancelled(threads.run(watching)).await });
     }
     cluster_answers(&parts.data).await;
-    let (erasing, threads, edges) = (parts.api.erasures.clone(), parts.api.threads.clone(), parts.edges.clone());
+    let erasing = parts.api.erasures.clone();
+    let threads = parts.api.threads.clone();
+    let edges = parts.edges.clone();
     let erasing = Box::pin(erasing.run(parts.api.erasing()));
     parts.tasks.spawn(async move { edges.run_until_cancelled(threads.run(erasing)).await });
     let webhook = &parts.config.webhook;

@@ -126,7 +126,9 @@ impl Engine {
         reached(Stage::Store);
 
         let groups = start_consensus(config, &opened, &writer, links.as_ref())?;
-        let (tasks, stop, agreed) = (TaskTracker::new(), CancellationToken::new(), SharedLayout::default());
+        let tasks = TaskTracker::new();
+        let stop = CancellationToken::new();
+        let agreed = SharedLayout::default();
         let parts = GroupParts {
             groups: groups.clone(),
             db: opened.db.clone(),

@@ -116,7 +116,9 @@ async fn serve(context: &Context, engine: Arc<Engine>, metrics: &Metrics, waitin
     }
     let routes = engine.routes();
     let ending = {
-        let (engine, shutdown, context) = (Arc::clone(&engine), shutdown.clone(), context.clone());
+        let engine = Arc::clone(&engine);
+        let shutdown = shutdown.clone();
+        let context = context.clone();
         async move {
             shutdown.cancelled().await;
             if let Some(takeover) = engine.takeover() {

@@ -257,7 +257,9 @@ mod tests {
         #[test]
         fn one_answer_each(events in prop::collection::vec((0u8..5, 1i64..20), 0..200)) {
             let mut table = InFlight::default();
-            let (mut now, mut sent, mut answered) = (0u64, std::collections::HashSet::new(), std::collections::HashMap::new());
+            let mut now = 0u64;
+            let mut sent = std::collections::HashSet::new();
+            let mut answered = std::collections::HashMap::new();
             for (what, id) in events.into_iter().chain((1..20).map(|id| (1, id))) {
                 match what {
                     0 if sent.insert(id) => table.insert(id, entry(1), now),

@@ -247,7 +247,9 @@ fn spawn(
         }
     }));
     let check = HealthCheck { mailbox, ended: Arc::default() };
-    let (common, addresses, own) = (common.clone(), Arc::clone(addresses), check.clone());
+    let common = common.clone();
+    let addresses = Arc::clone(addresses);
+    let own = check.clone();
     let (report, started) = sync_channel(1);
     let (go, told) = sync_channel(1);
     let handle = std::thread::Builder::new()

@@ -187,7 +187,9 @@ impl Gateway {
         if !goes_on {
             self.start_links();
         }
-        let (hubs, context, metrics) = (Arc::clone(&self.hubs), self.context.clone(), self.metrics.clone());
+        let hubs = Arc::clone(&self.hubs);
+        let context = self.context.clone();
+        let metrics = self.metrics.clone();
         let source = move || in_flight(&hubs, &context, u64::try_from(metrics.conns.get()).unwrap_or(0));
         self.context.set_in_flight_source(source);
         let leaser = self.lease_ids(cluster);
@@ -268,7 +270,9 @@ impl Gateway {
 
     /// Keeps the lease for message ids valid, until the task is aborted.
     fn lease_ids(&self, cluster: ClusterData) -> tokio::task::JoinHandle<()> {
-        let (ids, hubs, metrics) = (self.ids.clone(), Arc::clone(&self.hubs), self.metrics.clone());
+        let ids = self.ids.clone();
+        let hubs = Arc::clone(&self.hubs);
+        let metrics = self.metrics.clone();
         let component = self.context.component("wk.gateway.ids");
         self.context.tasks().spawn(async move {
             let heard = |renewed: Result<bool, &wk_rpc::CallError>| match renewed {

@@ -77,7 +77,9 @@ impl PartialEq for Conn {
 impl Conn {
     /// Creates a connection to the process `pid`.
     pub(crate) fn new(pid: Option<u32>, ids: Arc<RequestIds>) -> Self {
-        let (outbox, waiting, ended) = (Outbox::default(), Mutex::default(), CancellationToken::new());
+        let outbox = Outbox::default();
+        let waiting = Mutex::default();
+        let ended = CancellationToken::new();
         Self { inner: Arc::new(Inner { pid, ids, outbox, waiting, ended }) }
     }
 

@@ -31,7 +31,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn no_more_are_in_hand_than_the_kit_takes() {
-        let (mut pace, now, each) = (Pace::default(), Instant::now(), Duration::from_secs(10));
+        let mut pace = Pace::default();
+        let now = Instant::now();
+        let each = Duration::from_secs(10);
         let times: Vec<_> = (0..2 * RECEIVES_OPEN + 1).map(|_| pace.next(now, each) - now).collect();
         assert!(times[..RECEIVES_OPEN].iter().all(Duration::is_zero), "a burst goes at once");
         assert!(times[RECEIVES_OPEN..2 * RECEIVES_OPEN].iter().all(|after| *after == each));

@@ -142,7 +142,9 @@ impl Kept {
     async fn want(&mut self, wanted: bool, scope: &Scope) -> bool {
         if wanted && !self.time.is_zero() {
             if self.running.is_none() {
-                let (followers, time, stop) = (self.followers.clone(), self.time, scope.stop.child_token());
+                let followers = self.followers.clone();
+                let time = self.time;
+                let stop = scope.stop.child_token();
                 let stopped = stop.clone();
                 let task = scope.tasks.spawn(async move { followers.keep(KEPT, time, &stopped).await });
                 (self.running, self.released) = (Some((stop, task)), false);

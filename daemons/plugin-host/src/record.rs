@@ -74,7 +74,10 @@ impl Record {
         let fields = info.config_template.unwrap_or_default().fields;
         let known = self.clone();
         self.name = if is_file_name(&info.name) { info.name } else { String::new() };
-        (self.version, self.priority, self.methods, self.reply_sync) = (info.version, info.priority, info.methods, info.reply_sync);
+        self.version = info.version;
+        self.priority = info.priority;
+        self.methods = info.methods;
+        self.reply_sync = info.reply_sync;
         self.template = fields.into_iter().map(|f| Field { name: f.name, kind: f.r#type, label: f.label }).collect();
         let news = *self != known;
         if news {

@@ -207,7 +207,9 @@ impl Talk {
         let Ok(open) = Arc::clone(&self.open).try_acquire_owned() else {
             return answer(&self.conn, id, Err(Refusal::error("plugin host busy")));
         };
-        let (conn, host, running) = (self.conn.clone(), self.host.clone(), Arc::clone(&self.running));
+        let conn = self.conn.clone();
+        let host = self.host.clone();
+        let running = Arc::clone(&self.running);
         self.host.tasks().spawn(async move {
             let _open = open;
             // This never fails, because the semaphore is never closed.

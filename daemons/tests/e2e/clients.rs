@@ -71,7 +71,9 @@ async fn two_people_chat_without_a_backend_for_reading() -> anyhow::Result<()> {
 }
 
 async fn chat(node: &Node) -> anyhow::Result<()> {
-    let (api, ws, port) = (node.api().await?, node.ws().await?, format!("http://{}", node.address("clients").await?));
+    let api = node.api().await?;
+    let ws = node.ws().await?;
+    let port = format!("http://{}", node.address("clients").await?);
     let (mut ann, mut ben) = (login(&api, (&port, &ws), "ann").await?, login(&api, (&port, &ws), "ben").await?);
     let id = ann.send("ben", PERSON, "at two").await?["message_id"].as_str().context("an id")?.to_owned();
     ben.message("at two").await?;

@@ -96,7 +96,9 @@ async fn programs_of_neighbouring_releases_take_over_from_each_other() -> anyhow
     let gateway = node.instance("gateway@0").await?.pid;
     let mut load = Load::start(&node).await?;
     let run = async {
-        let (done, new, old) = (None, Some("too new"), Some("too old"));
+        let done = None;
+        let new = Some("too new");
+        let old = Some("too old");
         for (formats, refused) in [("1", done), ("3", new), ("2", done), ("0", old), ("1", done), ("2", done), ("1", done), ("0", done)] {
             std::fs::write(&ahead, format!("format:{formats}"))?;
             load.flow(100).await?;

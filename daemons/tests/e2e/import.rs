@@ -253,7 +253,9 @@ async fn what_is_no_old_server_is_told_what_to_do() -> anyhow::Result<()> {
     let options = Options { extra: "retention: {maxAge: 90d, maxCount: 10}".to_owned() };
     let (old, node) = (Original::start("secret").await?, Node::start(&options).await?);
     let address = old.address();
-    let (clients, manager, own) = (node.tcp().await?.to_string(), node.address("manager").await?, node.address("api").await?);
+    let clients = node.tcp().await?.to_string();
+    let manager = node.address("manager").await?;
+    let own = node.address("api").await?;
     let cases: [(&[&str], i32, &str); 6] = [
         (&[&address], 77, "--token"),
         (&[&address, "--token", "wrong"], 77, "--token"),

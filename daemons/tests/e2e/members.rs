@@ -34,7 +34,9 @@ async fn has(api: &Api, uid: &str) -> anyhow::Result<Has> {
 
 /// Waits until users have these conversations and commands. Some appear shortly after the answer to their message.
 async fn have<const USERS: usize>(node: &Node, expected: [(&str, Has); USERS]) -> anyhow::Result<()> {
-    let (api, expected, mut found) = (node.api().await?, BTreeMap::from(expected), BTreeMap::new());
+    let api = node.api().await?;
+    let expected = BTreeMap::from(expected);
+    let mut found = BTreeMap::new();
     let fits = async || {
         for uid in expected.keys() {
             found.insert(*uid, has(&api, uid).await?);

@@ -41,7 +41,9 @@ fn queries() -> anyhow::Result<Vec<(String, String)>> {
 
 #[tokio::test]
 async fn each_query_of_the_dashboard_has_an_answer() -> anyhow::Result<()> {
-    let (dir, place, backend) = (tempfile::tempdir()?, Place::new()?, Place::new()?);
+    let dir = tempfile::tempdir()?;
+    let place = Place::new()?;
+    let backend = Place::new()?;
     let node = Node::start(&Options { extra: format!("webhook:\n  httpAddr: http://{backend}/hook\n") }).await?;
     let manager = node.manager().await?;
     let target = manager.address().trim_start_matches("http://");

@@ -89,7 +89,9 @@ async fn the_printed_hook_knows_a_word_however_it_is_spelt() -> anyhow::Result<(
 #[tokio::test]
 async fn phones_learn_of_the_printed_edits_from_the_printed_backend() -> anyhow::Result<()> {
     let node = Node::start(&Options::default()).await?;
-    let (api, page, printed) = (node.api().await?, "docs/edits.md", "http://127.0.0.1:5001");
+    let api = node.api().await?;
+    let page = "docs/edits.md";
+    let printed = "http://127.0.0.1:5001";
     let typed = |language: &str, words: &str| sample(page, language, words).map(|text| text.replace(printed, api.address()));
     let (place, _backend) = backend(&typed("python", "/channel/messageupdates")?, "8092").await?;
     api.group("team", &["ann", "ben"]).await?;

@@ -33,7 +33,9 @@ async fn chat(ann: &mut User, ben: &mut User, text: &str) -> anyhow::Result<()> 
 #[tokio::test]
 async fn people_chat_through_a_change_of_certificates() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let (chain, key, trusted) = (dir.path().join("chain.pem"), dir.path().join("key.pem"), dir.path().join("root.pem"));
+    let chain = dir.path().join("chain.pem");
+    let key = dir.path().join("key.pem");
+    let trusted = dir.path().join("root.pem");
     let (old, new) = (Authority::new("old")?, Authority::new("new")?);
     let (old_pair, new_pair) = (old.issue()?, new.issue()?);
     replace(&chain, &old_pair.0)?;

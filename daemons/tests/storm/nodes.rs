@@ -88,7 +88,9 @@ async fn strikes(run: &Run, settings: Settings, faults: &[Fault]) -> anyhow::Res
     let load = Load::begin(&field, lab.backend()?, &lab.doors()?, run.seed).await;
     let mut load = load.map_err(|err| err.context(lab.story()))?;
     let limit = Duration::from_millis(crate::number("WK_STORM_LIMIT_MS", if Run::released() { LIMIT_MS } else { LIMIT_DEV_MS })?);
-    let (mut repairs, mut broken, still) = (Vec::new(), None, Still::watch());
+    let mut repairs = Vec::new();
+    let mut broken = None;
+    let still = Still::watch();
     lab.sync()?;
     for fault in faults {
         match fair(&mut lab, &field, fault, limit, &still).await {
@@ -126,7 +128,9 @@ async fn fair(lab: &mut Lab, field: &Field, fault: Fault, limit: Duration, still
 /// Runs one fault. Before and after it, three nodes have complete copies.
 async fn round(lab: &mut Lab, field: &Field, fault: Fault) -> anyhow::Result<Repair> {
     let home = lab.whole().await?;
-    let (struck_us, struck, before) = (field.now_us(), Instant::now(), field.stands_at());
+    let struck_us = field.now_us();
+    let struck = Instant::now();
+    let before = field.stands_at();
     lab.strike(fault, home, field).await?;
     let serves = if fault.moves(home) { lab.served_by_another(home).await? } else { home };
     let ready_us = field.now_us();

@@ -33,7 +33,9 @@ pub(crate) struct Pause {
 pub(crate) fn pause(repair: &Repair, sources: &[Source]) -> Pause {
     let (from, to) = (repair.struck_us, repair.flowing_us);
     let mut acks = vec![from, to];
-    let (mut wait, mut sends, mut delayed) = (0, 0, 0);
+    let mut wait = 0;
+    let mut sends = 0;
+    let mut delayed = 0;
     for sent in sources.iter().flat_map(|s| &s.sent) {
         let Some(answer) = sent.answers.first() else { continue };
         if (from..=to).contains(&answer.at_us) && answer.success() {

@@ -146,7 +146,9 @@ async fn store(spools: &[Spool], items: &[Item]) -> Result<u64, CallError> {
 
 async fn keep_storing(spools: Vec<Spool>, mut told: mpsc::Receiver<Told>, storing: Arc<Storing>, done: OnDone) {
     while let Some(first) = told.recv().await {
-        let (mut tokens, mut items, mut bytes) = (vec![first.token], vec![first.item], 0);
+        let mut tokens = vec![first.token];
+        let mut items = vec![first.item];
+        let mut bytes = 0;
         while bytes < ROW_BYTES
             && let Ok(next) = told.try_recv()
         {

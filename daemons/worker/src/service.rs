@@ -172,7 +172,9 @@ impl Base {
         if target == Daemon::Gateway {
             config.ring_bytes = GATEWAY_BYTES_MAX;
         }
-        let (done, lost, poisoned) = (Arc::clone(inbox), Arc::clone(inbox), Arc::clone(inbox));
+        let done = Arc::clone(inbox);
+        let lost = Arc::clone(inbox);
+        let poisoned = Arc::clone(inbox);
         let on_done: OnDone = Arc::new(move |tokens| done.done(tokens));
         let on_lost: OnLost = Arc::new(move |items| lost.push(Event::Lost(items)));
         let on_poison: OnPoison = Arc::new(move |item| poisoned.push(Event::Poisoned(item)));
@@ -354,7 +356,9 @@ impl Base {
 /// [`Failure`] when a socket for other daemons cannot be served.
 pub async fn run(context: Context, pools: Vec<Pool>) -> Result<(), Failure> {
     let base = Base::new(&context);
-    let (mut serving, mut drained, mut counted) = (Vec::new(), Vec::new(), Vec::new());
+    let mut serving = Vec::new();
+    let mut drained = Vec::new();
+    let mut counted = Vec::new();
     for pool in &pools {
         let me = InstanceName { daemon: Daemon::Worker(*pool), slot: context.instance().slot };
         let started = base.start(*pool, me, context.metrics());

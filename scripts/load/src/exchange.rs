@@ -41,7 +41,9 @@ pub(crate) async fn run(load: &Load) -> anyhow::Result<()> {
     let (tell, mut lines) = mpsc::channel(1);
     std::thread::spawn(move || std::io::stdin().lines().map_while(Result::ok).all(|_| tell.blocking_send(()).is_ok()));
     let (connections, asking) = (clients.len(), load.senders);
-    let (mut tasks, mut waits, mut exchanges) = (JoinSet::new(), Vec::new(), 0);
+    let mut tasks = JoinSet::new();
+    let mut waits = Vec::new();
+    let mut exchanges = 0;
     let longest: Vec<Rc<Cell<Duration>>> = (0..asking).map(|_| Rc::default()).collect();
     let work = async {
         for (number, client) in clients.into_iter().enumerate() {

@@ -58,7 +58,9 @@ pub(crate) struct Borders {
 impl Borders {
     /// Runs a future. Returns the counters from before and after it, and its output.
     pub(crate) async fn around<T>(load: &Load, cpu_share: f64, measured: impl Future<Output = T>) -> (Self, T) {
-        let (before, client_before, began) = (Account::read(&load.pids), process_ns(std::process::id()), Instant::now());
+        let before = Account::read(&load.pids);
+        let client_before = process_ns(std::process::id());
+        let began = Instant::now();
         let output = measured.await;
         let elapsed = began.elapsed();
         let after = Account::read(&load.pids);

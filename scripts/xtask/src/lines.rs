@@ -27,7 +27,9 @@ struct Size {
 
 impl Size {
     fn add(&mut self, other: Self) {
-        (self.code, self.tests, self.files) = (self.code + other.code, self.tests + other.tests, self.files + other.files);
+        self.code += other.code;
+        self.tests += other.tests;
+        self.files += other.files;
     }
 }
 

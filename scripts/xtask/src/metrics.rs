@@ -92,7 +92,9 @@ fn pages(root: &Path, sources: &[Source]) -> anyhow::Result<(String, String)> {
 fn metrics(code: &str) -> Vec<Metric<'_>> {
     let code = code.split("#[cfg(test)]").next().unwrap_or_default();
     let all: Vec<Word<'_>> = code.lines().filter(|line| !line.trim_start().starts_with("//")).flat_map(words).collect();
-    let (mut found, mut names, mut kind) = (Vec::new(), Vec::new(), None);
+    let mut found = Vec::new();
+    let mut names = Vec::new();
+    let mut kind = None;
     for (place, word) in all.iter().enumerate() {
         let text = match *word {
             Word::Text(text) => text,

@@ -41,8 +41,9 @@ const TYPES: [&str; 12] = [
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let root = root();
     let (bin_dir, sdk) = (programs(&root, Profile::Dev, &[])?, PathBuf::from(sdks(&root)?));
-    let (manager, demo, tests) =
-        (root.join("daemons/api/manager/assets"), root.join("daemons/api/assets"), root.join("daemons/api/tests/pages"));
+    let manager = root.join("daemons/api/manager/assets");
+    let demo = root.join("daemons/api/assets");
+    let tests = root.join("daemons/api/tests/pages");
     let node = |program: &str| {
         let mut command = Command::new(sdk.join("node"));
         command.args((!program.is_empty()).then(|| sdk.join(program)));

@@ -52,7 +52,9 @@ pub(crate) struct Options {
 /// Tests all ways.
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "other machines are made by root only");
-    let (root, cache, work) = (root(), deb::cache()?, tempfile::tempdir()?);
+    let root = root();
+    let cache = deb::cache()?;
+    let work = tempfile::tempdir()?;
     let chat = Chat::new(&root)?;
     // Use a separate target folder, because existing build results could hide missing parts.
     let target = if options.first { target(&root) } else { cache.join("target-bare") };

@@ -86,7 +86,9 @@ pub(crate) struct Waiting {
 impl Waiting {
     /// Request for an operation with the options that all commands share.
     pub(crate) fn request(&self) -> pb::OpRequest {
-        let (no_wait, cancel_on_disconnect, idempotency_key) = (self.no_wait, self.cancel_on_disconnect, self.key.clone());
+        let no_wait = self.no_wait;
+        let cancel_on_disconnect = self.cancel_on_disconnect;
+        let idempotency_key = self.key.clone();
         pb::OpRequest { no_wait, cancel_on_disconnect, idempotency_key, ..Default::default() }
     }
 }

@@ -159,7 +159,9 @@ fn behind<'a>(value: &'a str, typed: &str, breaks: &str) -> &'a str {
 
 /// Splits a command line like a shell. The last word is at the cursor, and is empty after a space.
 fn split(line: &str) -> Vec<String> {
-    let (mut words, mut word, mut quote) = (Vec::new(), String::new(), None);
+    let mut words = Vec::new();
+    let mut word = String::new();
+    let mut quote = None;
     let mut chars = line.chars();
     while let Some(c) = chars.next() {
         match (quote, c) {

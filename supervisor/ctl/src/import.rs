@@ -53,7 +53,10 @@ pub(crate) async fn run(args: &ImportArgs, runtime: Option<&Path>, node: Option<
     }
     if let Some(address) = &args.address {
         let token = args.token.clone().or_else(|| env.get(TOKEN).map(str::to_owned)).unwrap_or_default();
-        let (address, dry_run, hold, parallel) = (address.clone(), args.dry_run, args.hold, args.parallel);
+        let address = address.clone();
+        let dry_run = args.dry_run;
+        let hold = args.hold;
+        let parallel = args.parallel;
         let reply = answer(api.start(pb::StartImportRequest { address, token, dry_run, hold, parallel })).await?;
         if let Some(pb::ImportEnd { code, text }) = reply.refused {
             return Err(Failure::told(code, text));

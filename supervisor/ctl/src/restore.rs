@@ -41,7 +41,9 @@ pub fn awaits_first_start(data: &Path) -> bool {
 /// Restores or checks a backup.
 pub(crate) async fn run(args: &RestoreArgs, output: Output, env: &Env) -> Result<Exit, Failure> {
     let places = if args.check { None } else { Some(Places::of(args.config.as_deref(), args.data.as_deref(), env)?) };
-    let (args, stop, mut ends) = (args.clone(), Arc::new(AtomicBool::new(false)), Ends::new()?);
+    let args = args.clone();
+    let stop = Arc::new(AtomicBool::new(false));
+    let mut ends = Ends::new()?;
     let asked = Arc::clone(&stop);
     let mut work = spawn_blocking(move || {
         let inputs = Inputs::open(&args.file, args.increment.as_deref())?;
@@ -168,7 +170,9 @@ fn restore(inputs: Inputs, places: &Places, how: How, output: Output, stop: &Ato
     may_begin(&newest, places, inputs.bytes(), now_ms)?;
     let staged = Staged::begin(places, newest.files.iter().map(|file| file.name.as_str()))?;
     let mut progress = Progress::new(output, false, inputs.bytes());
-    let (mut done, mut lost, mut proved) = (0, Vec::new(), true);
+    let mut done = 0;
+    let mut lost = Vec::new();
+    let mut proved = true;
     // From the full backup, take only the table files that the increment names.
     let of_full: BTreeSet<&str> = newest.since.iter().flat_map(|since| &since.files).map(|file| file.name.as_str()).collect();
     for Input { name, reader } in inputs.in_turn() {

@@ -112,7 +112,9 @@ fn snapshot(names: &[String]) -> Result<pb::Snapshot, Failure> {
     let instances = units::parse(&text, monotonic_us()).into_iter().map(|mut row| {
         if row.pid != 0 {
             let used = crate::usage::usage(row.pid);
-            (row.cpu_ms, row.memory_bytes, row.open_fds) = (used.cpu_ms, used.memory_bytes, used.open_fds);
+            row.cpu_ms = used.cpu_ms;
+            row.memory_bytes = used.memory_bytes;
+            row.open_fds = used.open_fds;
         }
         row
     });

@@ -45,7 +45,9 @@ fn loader(program: &[u8]) -> Option<String> {
     if program.get(4) != Some(&2) {
         return None;
     }
-    let (table, size, count) = (number(program, 32, 8)?, number(program, 54, 2)?, number(program, 56, 2)?);
+    let table = number(program, 32, 8)?;
+    let size = number(program, 54, 2)?;
+    let count = number(program, 56, 2)?;
     let mut segments = (0..count).map(|index| table.saturating_add(index * size));
     let segment = segments.find(|at| number(program, *at, 4) == Some(PT_INTERP))?;
     let text = program.get(number(program, segment + 8, 8)?..)?.split(|b| *b == 0).next()?;

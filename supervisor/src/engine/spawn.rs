@@ -63,7 +63,9 @@ pub struct Order<'a> {
 /// [`Cause::Spawn`]. It is permanent if the daemon is not part of this node, an argument contains a zero byte, or the binary cannot be
 /// executed. A retry may cure everything else.
 pub fn spawn(mut order: Order<'_>) -> Result<Spawned, Cause> {
-    let (config, name, generation) = (order.config, order.marker.name, order.marker.generation);
+    let config = order.config;
+    let name = order.marker.name;
+    let generation = order.marker.generation;
     let spec = config.spec.daemons.get(&name.daemon).ok_or_else(|| permanent(format!("{name}: not part of this node")))?;
     let exe = config.bin_dir.join(spec.binary);
     if name.daemon == Daemon::Cluster {

@@ -79,7 +79,9 @@ impl Timing {
     /// errors.
     pub fn to_proto(&self) -> pb::Timing {
         let rows = self.rows.iter().map(|r| {
-            let (exec_us, init_us, handshake_us) = (micros(r.exec), micros(r.init), micros(r.handshake));
+            let exec_us = micros(r.exec);
+            let init_us = micros(r.init);
+            let handshake_us = micros(r.handshake);
             let own_us = exec_us.saturating_add(init_us).saturating_add(handshake_us);
             let ready_at_us = micros(r.ready_at);
             let wait_us = ready_at_us.saturating_sub(own_us);

@@ -90,7 +90,9 @@ impl Backoff {
 
     /// Resets the counters after a stable time in Ready.
     pub fn settle(&mut self) {
-        (self.crashes, self.in_a_row, self.looping) = (0, 0, None);
+        self.crashes = 0;
+        self.in_a_row = 0;
+        self.looping = None;
     }
 
     /// Time in Ready after which earlier crashes no longer count.

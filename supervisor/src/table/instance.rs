@@ -135,7 +135,9 @@ impl Run {
 
     /// Prepares a process that is taken over at `now`. State that only the process itself knows is reset, and queried again.
     pub(super) fn adopt(&mut self, now: Time) {
-        (self.serving, self.misses, self.probing) = (false, 0, false);
+        self.serving = false;
+        self.misses = 0;
+        self.probing = false;
         self.unconfirmed = Some(now);
         if !std::mem::take(&mut self.waits).is_empty() {
             self.waited = Some(now);

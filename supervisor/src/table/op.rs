@@ -153,7 +153,9 @@ impl Table {
         let Some(op) = self.ops.get_mut(id) else { return };
         op.request.asked.fast |= asked.fast || asked.now;
         op.request.asked.now |= asked.now;
-        let (fast, kills, soon) = (op.request.asked.fast, op.request.asked.now, now + FAST_DEADLINE);
+        let fast = op.request.asked.fast;
+        let kills = op.request.asked.now;
+        let soon = now + FAST_DEADLINE;
         if !fast {
             return;
         }

@@ -171,7 +171,9 @@ impl Prepared {
         let stopped = stop.clone();
         tasks.spawn(async move { stopped.run_until_cancelled(settling).await });
         if parts.config.replay_for > Duration::ZERO && endpoints.iter().any(|ready| ready.live.is_some()) {
-            let (followers, time, stopped) = (parts.followers.clone(), parts.config.replay_for, stop.clone());
+            let followers = parts.followers.clone();
+            let time = parts.config.replay_for;
+            let stopped = stop.clone();
             tasks.spawn(async move { followers.keep(KEPT, time, &stopped).await });
         }
         RunningWebhooks::start(parts, endpoints, Scope { tasks: tasks.clone(), stop: stop.clone() })

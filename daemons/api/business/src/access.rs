@@ -301,7 +301,9 @@ mod tests {
 
     #[tokio::test]
     async fn who_may_not_write_may_not_edit() {
-        let (world, room, ben) = (World::default(), crate::world::group("room"), ChannelKey::new("ben", ChannelType::PERSON));
+        let world = World::default();
+        let room = crate::world::group("room");
+        let ben = ChannelKey::new("ben", ChannelType::PERSON);
         let pair = view(&world, "ann", "ben", 1).await.unwrap().channel;
         let refused =
             async |channel: &ChannelKey, person_allow_on| code(check_writer(&world, "ann", channel, person_allow_on).await).is_some();
@@ -389,7 +391,9 @@ mod tests {
         fn members_see_what_they_have_not_deleted_and_nobody_else_sees_anything(steps in prop::collection::vec(step(), 1..40)) {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             runtime.block_on(async {
-                let (world, group, mut seen) = (World::default(), crate::world::group("g"), [Seen::default(); USERS.len()]);
+                let world = World::default();
+                let group = crate::world::group("g");
+                let mut seen = [Seen::default(); USERS.len()];
                 for step in steps {
                     carry_out(&world, &group, step, &mut seen).await;
                     for (uid, seen) in USERS.into_iter().zip(seen) {

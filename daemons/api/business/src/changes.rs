@@ -85,7 +85,9 @@ pub async fn update(node: &dyn Node, request: MessageUpdate, author: Option<Auth
         pb::EditResult::Unspecified => return Err(unavailable(NOT_EDITED)(CallError::Mismatch.into())),
     }
     let pb::EditReply { version, time_ms: updated_at_ms, .. } = reply;
-    let (channel_id, channel_type, receivers) = (&*channel.id, channel.kind, Receivers::NONE);
+    let channel_id = &*channel.id;
+    let channel_type = channel.kind;
+    let receivers = Receivers::NONE;
     node.announce_edit(&EditNotice { updated_at_ms, message_id, message_seq, version, channel_type, channel_id, receivers });
     Ok(WithData::new(UpdatedMessage {
         message_id: message_id.to_string(),
@@ -155,7 +157,9 @@ pub async fn list(node: &dyn Node, request: MessageUpdates) -> Result<UpdatedMes
 /// [`ApiError`].
 pub async fn list_view(node: &dyn Node, request: MessageUpdates, View { channel, deleted }: &View) -> Result<UpdatedMessages, ApiError> {
     // A client that knows another epoch may have texts that the restored backup does not have.
-    let (epoch, asked, failed) = (node.content_epoch(), request.update_cursor, unavailable(NOT_READ));
+    let epoch = node.content_epoch();
+    let asked = request.update_cursor;
+    let failed = unavailable(NOT_READ);
     let cursor = asked.after_ms.filter(|_| asked.epoch.is_none_or(|known| known == epoch));
     let after_ms = i64::try_from(cursor.unwrap_or(0)).unwrap_or(i64::MAX);
     let limit = match (cursor, request.limit) {

@@ -93,7 +93,9 @@ pub async fn node(from: Sources<'_>) -> Result<NodeLine, ApiError> {
 /// `GET /cluster/info`.
 pub async fn info(from: Sources<'_>) -> Result<ClusterInfo, ApiError> {
     let groups = Groups::ask(from.monitor).await?;
-    let (node, shown, us) = (groups.node(), &from.config.shown, from.config.node.0);
+    let node = groups.node();
+    let shown = &from.config.shown;
+    let us = from.config.node.0;
     let slot = |id| {
         let group = groups.slot(id);
         InfoSlot { id, leader: group.leader, term: group.term, replicas: vec![us] }

@@ -107,7 +107,9 @@ async fn collect(node: &dyn Node, waiting: Vec<(ChannelKey, u32)>, limit: u64) -
         page.map(|page| (channel, page))
     };
     let mut pages = stream::iter(waiting).map(read).buffered(COMMAND_LOGS_AT_ONCE);
-    let (mut messages, mut offered, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut messages = Vec::new();
+    let mut offered = Vec::new();
+    let mut bytes = 0;
     while messages.len() < limit && offered.len() < OFFER_CHANNELS_MAX && bytes < room::bytes_max() {
         let Some(page) = pages.next().await else { break };
         let (channel, mut page) = page?;

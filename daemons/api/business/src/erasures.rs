@@ -147,7 +147,9 @@ impl Erasures {
         if node.features() < RETENTION {
             return Err(ApiError::text("升级后10分钟可用！ This comes 10 minutes after the upgrade, see docs/storage.md"));
         }
-        let (all, uid, by) = (self.clone(), uid.to_owned(), by.to_owned());
+        let all = self.clone();
+        let uid = uid.to_owned();
+        let by = by.to_owned();
         let asked = spawn_blocking(move || all.ask(&uid, &by)).await.map_err(io::Error::other).and_then(|asked| asked);
         asked.map(drop).map_err(|err| {
             tracing::error!(%err, "an erasure cannot be written down, so it does not begin");

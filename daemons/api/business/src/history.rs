@@ -258,10 +258,14 @@ async fn read_range(node: &dyn Node, channel: &ChannelKey, range: Range) -> Resu
     let mut rest = range;
     let mut pages: Vec<Vec<MessageResp>> = Vec::new();
     let mut page_limit = READ_PAGE_MESSAGES;
-    let (mut last_seq, mut bytes, mut cut) = (0, 0_usize, false);
+    let mut last_seq = 0;
+    let mut bytes = 0_usize;
+    let mut cut = false;
     while rest.limit > 0 && !cut {
         let limit = u32::try_from(rest.limit).unwrap_or(u32::MAX).min(page_limit);
-        let (first, last, newest) = (rest.first, rest.last, rest.newest);
+        let first = rest.first;
+        let last = rest.last;
+        let newest = rest.newest;
         let read = || node.read(pb::ReadRequest { channel: Some(reference(channel)), first, last, limit, newest });
         let reply = match room::read(read, |reply: &pb::ReadReply| reply.records.len()).await {
             Err(err) if page_limit > 1 && too_large(&err) => {

@@ -139,7 +139,9 @@ impl Ledger {
 /// Passes the lines of a file to `line`, the last one first, until it returns false. So reading the newest lines costs the same for any file size.
 fn lines(path: &Path, mut line: impl FnMut(&[u8]) -> bool) -> io::Result<()> {
     let file = File::open(path)?;
-    let (mut end, mut begun, mut size) = (file.metadata()?.len(), Vec::new(), BLOCK_BYTES);
+    let mut end = file.metadata()?.len();
+    let mut begun = Vec::new();
+    let mut size = BLOCK_BYTES;
     while end > 0 {
         let start = end.saturating_sub(size);
         size *= 2;

@@ -117,7 +117,9 @@ fn question(channel: &ChannelKey, names: &[Name]) -> pb::FindRequest {
 
 /// Finds messages, in the order of `names`, which are sorted by kind. Reading stops once the answer has [`SYNC_BYTES_MAX`].
 async fn find(node: &dyn Node, channel: &ChannelKey, names: &[Name]) -> Result<Vec<MessageResp>, NodeError> {
-    let (mut rest, mut found, mut bytes) = (names, Vec::new(), 0);
+    let mut rest = names;
+    let mut found = Vec::new();
+    let mut bytes = 0;
     while !rest.is_empty() && bytes < SYNC_BYTES_MAX {
         let reply = room::read(|| node.find(question(channel, rest)), |reply: &pb::FindReply| reply.records.len()).await?;
         bytes += reply.records.len();

@@ -111,7 +111,9 @@ impl SignIn {
     pub fn open(config: &wk_config::Config, told: Told) -> Self {
         let user = |entry: &Secret| {
             let mut parts = entry.expose().splitn(3, ':');
-            let (name, password, rights) = (parts.next()?, parts.next()?, parts.next()?);
+            let name = parts.next()?;
+            let password = parts.next()?;
+            let rights = parts.next()?;
             Some(User { name: name.into(), password: password.to_owned(), rights: Rights::parse(rights) })
         };
         let folder = config.data_path().join("api");

@@ -250,14 +250,18 @@ fn receivers(subscribers: Vec<String>) -> Vec<String> {
 /// Splits receivers into parts of limited size, in order. Each part is sent in an item of its own. Without receivers there is no part.
 fn parts(receivers: &[String]) -> Vec<&[String]> {
     let mut parts = Vec::new();
-    let (mut rest, mut end, mut bytes) = (receivers, 0, 0);
+    let mut rest = receivers;
+    let mut end = 0;
+    let mut bytes = 0;
     while let Some(uid) = rest.get(end) {
         bytes += uid.len();
         end += 1;
         if bytes > COMMAND_RECEIVERS_BYTES || end == rest.len() {
             let (part, others) = rest.split_at(end);
             parts.push(part);
-            (rest, end, bytes) = (others, 0, 0);
+            rest = others;
+            end = 0;
+            bytes = 0;
         }
     }
     parts

@@ -13,7 +13,9 @@ pub fn rfc3339(ms_since_1970: i64) -> String {
     let ms = ms_since_1970.rem_euclid(1000);
     let (days, rest) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
     let (year, month, day) = civil(days);
-    let (hour, minute, second) = (rest / 3600, rest / 60 % 60, rest % 60);
+    let hour = rest / 3600;
+    let minute = rest / 60 % 60;
+    let second = rest % 60;
     let fraction = if ms == 0 { String::new() } else { format!(".{ms:03}").trim_end_matches('0').to_owned() };
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}{fraction}Z")
 }
@@ -29,7 +31,9 @@ pub fn minute(ms_since_1970: i64) -> String {
 /// Parses a time from a form field, in UTC: `2026-11-23T08:39`. Unit: ms since 1970.
 pub fn ms_of(text: &str) -> Option<i64> {
     let mut numbers = text.split(['-', 'T', ':']).map(|part| part.parse::<i64>().ok().filter(|number| (0..10_000).contains(number)));
-    let (year, month, day) = (numbers.next()??, numbers.next()??, numbers.next()??);
+    let year = numbers.next()??;
+    let month = numbers.next()??;
+    let day = numbers.next()??;
     let (hour, minute) = (numbers.next()??, numbers.next()??);
     // The inverse of `civil`.
     let (year, month_from_march) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
@@ -56,7 +60,9 @@ fn civil(days: i64) -> (i64, i64, i64) {
 
 /// Formats a duration like the original: `1d2h3m4s`, without large units that are 0.
 pub fn span(seconds: u64) -> String {
-    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
+    let days = seconds / 86_400;
     let parts = [(days / 365, 'y'), (days % 365, 'd'), (hours % 24, 'h'), (minutes % 60, 'm'), (seconds % 60, 's')];
     let first = parts.iter().position(|(count, _)| *count > 0).unwrap_or(parts.len() - 1);
     parts.iter().skip(first).map(|(count, unit)| format!("{count}{unit}")).collect()

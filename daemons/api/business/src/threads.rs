@@ -158,7 +158,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn work_has_the_timers_of_its_caller_and_another_thread() {
-        let (threads, here, began) = (Threads::start(1).unwrap(), std::thread::current().id(), Instant::now());
+        let threads = Threads::start(1).unwrap();
+        let here = std::thread::current().id();
+        let began = Instant::now();
         let work = async {
             sleep(Duration::from_secs(3600)).await;
             tokio::spawn(async { std::thread::current().id() }).await.map(|spawned| (std::thread::current().id(), spawned))

@@ -274,7 +274,9 @@ impl Node for World {
                 continue;
             }
             let Some(bound) = wanted.bound(&named(key), ChannelType(u8::try_from(key.0).unwrap()), row.read) else { continue };
-            let (uid, floor, counted) = (request.uid.clone(), bound.max(row.deleted), Some(row.read.max(row.deleted)));
+            let uid = request.uid.clone();
+            let floor = bound.max(row.deleted);
+            let counted = Some(row.read.max(row.deleted));
             let head = Some(state.head(&pb::HeadOf { channel: row.channel.clone(), uid, floor, counted, ..pb::HeadOf::default() }));
             let (count, records) = state.records(key, floor + 1..=u32::MAX, request.limit as usize, true);
             let recent = Some(pb::Recent { head, count, records }).filter(|_| self.page == 0 || news.len() < self.page);

@@ -151,7 +151,9 @@ impl Run {
         let rows = self.ours.rows(names.iter().map(|(name, _)| key(name)).collect()).await?;
         let changed = names.into_iter().zip(rows).filter_map(|((name, flags), row)| {
             let old = pb::ChannelInfoRow::decode(&*row?).ok()?;
-            let (large, send_ban, allow_stranger) = (flags.large, flags.send_ban, flags.allow_stranger);
+            let large = flags.large;
+            let send_ban = flags.send_ban;
+            let allow_stranger = flags.allow_stranger;
             // A mute of the old server has no end.
             let new = pb::ChannelInfoRow { large, send_ban, allow_stranger, muted: None, ..old.clone() };
             (new != old).then(|| put(base_id(&name.0), key(name), new.encode_to_vec()))

@@ -98,7 +98,9 @@ impl Run {
 
     /// Reads the conversations of a user. COMPAT: the original returns all of them, whatever the limit.
     pub(super) async fn conversations_of(&self, uid: &str) -> Result<Vec<Conversation>, Ending> {
-        let (mut all, mut known, limit) = (Vec::new(), HashSet::new(), IMPORT_PAGE.to_string());
+        let mut all = Vec::new();
+        let mut known = HashSet::new();
+        let limit = IMPORT_PAGE.to_string();
         for number in 1_u32.. {
             let number = number.to_string();
             let query = [("uid", uid), ("limit", &*limit), ("current_page", &*number)];

@@ -98,7 +98,9 @@ impl Progress {
         let mut state = self.state.lock();
         if phase > state.phase() {
             state.set_phase(phase);
-            (state.done, state.all, state.phase_since_ms) = (0, all, now_ms());
+            state.done = 0;
+            state.all = all;
+            state.phase_since_ms = now_ms();
         }
     }
 

@@ -166,7 +166,11 @@ impl Run {
             let mut saved = self.saved.lock();
             let next = std::mem::take(&mut saved.next);
             saved.marks = if saved.refused { Marks::default() } else { next };
-            (saved.whole, saved.refused, saved.parts, saved.created_at, saved.missing) = (true, false, 0, 0, 0);
+            saved.whole = true;
+            saved.refused = false;
+            saved.parts = 0;
+            saved.created_at = 0;
+            saved.missing = 0;
         }
         self.save().await
     }
@@ -231,7 +235,9 @@ impl Run {
             return Ok(());
         }
         let saved = Saved { state: self.progress.state(), ..self.saved.lock().clone() };
-        let (prints, folder, lock) = (Arc::clone(&self.prints), self.folder.clone(), Arc::clone(&self.lock));
+        let prints = Arc::clone(&self.prints);
+        let folder = self.folder.clone();
+        let lock = Arc::clone(&self.lock);
         let written = tokio::task::spawn_blocking(move || {
             let _lock = lock;
             prints.flush().and_then(|()| folder.write(&saved))

@@ -101,7 +101,9 @@ impl Imports {
     /// `data`: data folder of the node.
     pub fn new(parts: ImportParts, data: &Path) -> Self {
         let folder = Folder::of(data);
-        let (current, changes, turn) = (Mutex::default(), AtomicU64::default(), tokio::sync::Mutex::default());
+        let current = Mutex::default();
+        let changes = AtomicU64::default();
+        let turn = tokio::sync::Mutex::default();
         Self(Arc::new(Shared { parts, folder, current, changes, turn, tasks: TaskTracker::new(), stop: CancellationToken::new() }))
     }
 

@@ -163,7 +163,9 @@ impl Source {
 
     /// Retries a request until it succeeds, fails permanently, or the server is silent for too long.
     async fn ask<T: DeserializeOwned + Send + 'static>(&self, ask: &Ask) -> Result<T, SourceError> {
-        let (first, mut pause, mut failures) = (Instant::now(), IMPORT_PAUSE_MIN, 0);
+        let first = Instant::now();
+        let mut pause = IMPORT_PAUSE_MIN;
+        let mut failures = 0;
         loop {
             let turn = self.turns.take().await;
             let (status, text) = match self.attempt(ask).await {
@@ -295,7 +297,9 @@ impl ListPosition {
     /// Returns the new entries in a part of the list. `None`: there are none, so another part has to be requested.
     fn follow<T: Listed>(&mut self, page: ListPage<T>) -> Option<Vec<T>> {
         let owned = |entry: &T| (entry.name().0.to_owned(), entry.name().1);
-        let (before, from, all) = (self.created_at, self.from(), page.data.len());
+        let before = self.created_at;
+        let from = self.from();
+        let all = page.data.len();
         let mut entries = page.data;
         // An empty list may have one entry with only zeros.
         entries.retain(|entry| {

@@ -54,7 +54,9 @@ impl Run {
     /// Reads the commands to a pair of users. The route of [`Run::old_messages`] sorts the two users, so it cannot name this log. This
     /// route returns no flags.
     async fn commands(&self, old: &Log, from: u64, limit: usize) -> Result<Vec<Message>, Ending> {
-        let (limit, from, kind) = (limit.min(IMPORT_PAGE).to_string(), (from - 1).to_string(), old.channel_type.to_string());
+        let limit = limit.min(IMPORT_PAGE).to_string();
+        let from = (from - 1).to_string();
+        let kind = old.channel_type.to_string();
         let query =
             [("channel_id", &*old.channel_id), ("channel_type", &*kind), ("pre", "1"), ("offset_message_seq", &*from), ("limit", &*limit)];
         let mut messages = self.source.get::<ListPage<Message>>(&["cluster", "messages"], &query).await?.data;
@@ -68,7 +70,10 @@ impl Run {
         self.streams(&log.old, messages).await?;
         let mut rest = messages;
         while !rest.is_empty() {
-            let (mut records, mut next, mut count, mut stored) = (BytesMut::new(), head, 0, 0);
+            let mut records = BytesMut::new();
+            let mut next = head;
+            let mut count = 0;
+            let mut stored = 0;
             for message in rest.iter().take(IMPORT_BATCH_MESSAGES) {
                 let before = records.len();
                 match record::put(&mut records, message) {

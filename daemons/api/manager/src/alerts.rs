@@ -136,7 +136,9 @@ impl Inner {
     }
 
     async fn tell(&self, receiver: &Receiver, failures: &IntCounter) {
-        let (name, mut looks, mut pause) = (&receiver.settings.name, self.looks.subscribe(), ALERT_PAUSES.0);
+        let name = &receiver.settings.name;
+        let mut looks = self.looks.subscribe();
+        let mut pause = ALERT_PAUSES.0;
         while looks.changed().await.is_ok() {
             let news = self.board.lock().news(name, self.after_ms());
             let Some(news) = news else { continue };

@@ -146,7 +146,9 @@ impl std::fmt::Debug for Recorder {
 impl Recorder {
     /// Reads and stores values with each sample, for ever. Cancel-safe: a write that has begun is completed.
     pub async fn run(self) {
-        let (began, mut meter, folder) = (Instant::now(), Meter::default(), self.folder.clone());
+        let began = Instant::now();
+        let mut meter = Meter::default();
+        let folder = self.folder.clone();
         let Ok((mut store, ring)) = tokio::task::spawn_blocking(move || Store::open(&folder)).await else { return };
         let last = last_row(&ring, seconds(unix_ms()));
         meter.before = last

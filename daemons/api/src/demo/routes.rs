@@ -49,7 +49,9 @@ pub(super) async fn begin(State(demo): State<Demo>, request: Request) -> Answer 
     let mut random = [0; SESSION_DIGITS / 2];
     getrandom::fill(&mut random).map_err(|_| ApiError::Unavailable("no randomness"))?;
     let session = hex(&random);
-    let (sessions, id, of) = (demo.sessions.clone(), session.clone(), visitor(Look::of(&parts, &demo.api.config.proxies).from));
+    let sessions = demo.sessions.clone();
+    let id = session.clone();
+    let of = visitor(Look::of(&parts, &demo.api.config.proxies).from);
     let added = tokio::task::spawn_blocking(move || sessions.add(&id, of, unix_ms() / 1000)).await;
     match added {
         Ok(Ok(())) => {}

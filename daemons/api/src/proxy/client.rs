@@ -139,7 +139,9 @@ impl Proxy {
             return ApiError::Unavailable("too many requests").into_response();
         };
         let asked = Asked::new(port, request, &self.bodies_kib);
-        let (mut until, mut repeated, mut pause) = (Instant::now() + patience, 0, Backoff::default());
+        let mut until = Instant::now() + patience;
+        let mut repeated = 0;
+        let mut pause = Backoff::default();
         loop {
             let lost = match self.ask(&asked, until).await {
                 Ok(answer) if answer.headers().contains_key(NOT_TAKEN) && asked.body.is_whole() => Lost::NotSent,

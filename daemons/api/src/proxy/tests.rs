@@ -117,7 +117,9 @@ impl Copy {
     /// Starts a copy that knows no node that serves.
     fn start(port: Port) -> Self {
         drop(rustls::crypto::ring::default_provider().install_default());
-        let (registry, folder, stop) = (Metrics::new(), tempfile::tempdir().unwrap(), CancellationToken::new());
+        let registry = Metrics::new();
+        let folder = tempfile::tempdir().unwrap();
+        let stop = CancellationToken::new();
         let (tables, table) = watch::channel(Arc::new(Table::default()));
         let (metrics, table) = (ApiMetrics::new(&registry), TableWatch::from_channel(table));
         let proxy = Proxy::new(metrics.clone());
@@ -125,7 +127,9 @@ impl Copy {
         let follower = tokio::spawn(async move { follower.follow(followed).await });
         note(folder.path(), true, u64::MAX);
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let (runtime_dir, token, me) = (Arc::new(folder.path().to_owned()), Secret::default(), "api@0".parse().unwrap());
+        let runtime_dir = Arc::new(folder.path().to_owned());
+        let token = Secret::default();
+        let me = "api@0".parse().unwrap();
         let away = Away { proxy: proxy.clone(), token, runtime_dir, table, me, metrics: metrics.clone(), registry };
         let (serving, _) =
             listen::serve(&listener, None, router(port, away), (metrics.connections, port.timeouts()), stop.clone()).unwrap();

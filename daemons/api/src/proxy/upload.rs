@@ -85,7 +85,9 @@ impl State {
                 return;
             }
         }
-        (self.is_whole, self.kept, self.room) = (false, Vec::new(), None);
+        self.is_whole = false;
+        self.kept = Vec::new();
+        self.room = None;
     }
 }
 

@@ -34,7 +34,9 @@ impl Copy {
         let proxy = Proxy::new(metrics.clone());
         let (follower, followed) = (proxy.clone(), table.clone());
         tokio::spawn(async move { follower.follow(followed).await });
-        let (token, runtime_dir, me) = (Secret::default(), Arc::default(), "api@0".parse().unwrap());
+        let token = Secret::default();
+        let runtime_dir = Arc::default();
+        let me = "api@0".parse().unwrap();
         let away = Away { proxy, token, runtime_dir, table, me, metrics, registry };
         let port = |port| {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();

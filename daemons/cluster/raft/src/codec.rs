@@ -90,7 +90,9 @@ impl Reader {
     }
 
     pub(crate) fn vote(&mut self) -> Option<Vote> {
-        let (term, node, committed) = (self.u64()?, self.u64()?, self.flag()?);
+        let term = self.u64()?;
+        let node = self.u64()?;
+        let committed = self.flag()?;
         Some(if committed { Vote::new_committed(term, node) } else { Vote::new(term, node) })
     }
 

@@ -192,7 +192,9 @@ fn vote_reply(reply: &VoteResponse<Types>) -> Bytes {
 }
 
 fn vote_reply_decode(mut reader: Reader) -> Option<VoteResponse<Types>> {
-    let (vote, last, granted) = (reader.vote()?, reader.log_id()?, reader.flag()?);
+    let vote = reader.vote()?;
+    let last = reader.log_id()?;
+    let granted = reader.flag()?;
     reader.end(VoteResponse::new(vote, last, granted))
 }
 
@@ -211,7 +213,9 @@ fn append_request(request: &AppendEntriesRequest<Types>) -> Bytes {
 pub(crate) fn append_request_decode(frame: Bytes) -> Option<AppendEntriesRequest<Types>> {
     let mut reader = Reader::new(frame);
     reader.version()?;
-    let (vote, prev_log_id, leader_commit) = (reader.vote()?, reader.log_id()?, reader.log_id()?);
+    let vote = reader.vote()?;
+    let prev_log_id = reader.log_id()?;
+    let leader_commit = reader.log_id()?;
     let count = reader.u32()?;
     if count > ENTRIES_MAX {
         return None;

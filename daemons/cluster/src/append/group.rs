@@ -199,7 +199,9 @@ impl ChannelGroup {
     fn propose(self: &Arc<Self>, group: &Group, entry: Entry) {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
         self.metrics.entry_messages.observe(f64::from(u32::try_from(entry.messages).unwrap_or(u32::MAX)));
-        let (this, items, began) = (Arc::clone(self), entry.items, Instant::now());
+        let this = Arc::clone(self);
+        let items = entry.items;
+        let began = Instant::now();
         let done = Box::new(move |outcome: Result<Proposed, ProposeError>| {
             this.metrics.channel_propose.ended(began.elapsed(), outcome.is_ok());
             this.answer(items, outcome);

@@ -69,7 +69,9 @@ impl Queue {
 
     /// Removes the items of the next entry. `None`: the queue is empty.
     pub(super) fn next(&mut self) -> Option<Next> {
-        let (mut count, mut bytes, mut messages) = (0, 0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
+        let mut messages = 0;
         for item in &self.items {
             let fits = HEAD_BYTES + bytes + item.frame.len() <= ENTRY_BYTES_MAX;
             let open = bytes < ENTRY_BYTES_CLOSE && messages < ENTRY_MESSAGES_CLOSE;

@@ -69,7 +69,9 @@ impl Room {
     pub(super) fn check(&self) -> io::Result<()> {
         match Disk::of(&self.folder) {
             Ok(disk) if disk.free < self.needed() => {
-                let (folder, free, reserve) = (self.folder.display(), disk.free >> 20, self.reserve_bytes >> 20);
+                let folder = self.folder.display();
+                let free = disk.free >> 20;
+                let reserve = self.reserve_bytes >> 20;
                 let text = format!(
                     "the disk of {folder} has {free} MB left. A backup keeps what the node removes meanwhile, so it ends before messages are refused, at {reserve} MB (storage.diskReserve): make room"
                 );
@@ -88,7 +90,9 @@ impl Room {
         let needed = self.needed().saturating_add(bytes);
         match Disk::of(&self.folder) {
             Ok(disk) if disk.free < needed => {
-                let (folder, free, needed) = (self.folder.display(), disk.free >> 20, needed >> 20);
+                let folder = self.folder.display();
+                let free = disk.free >> 20;
+                let needed = needed >> 20;
                 let text = format!(
                     "the disk of {folder} has {free} MB left, and a backup needs {needed} MB: the state has to be copied first, because its files cannot be linked here. Make room, or set supervisor.sandbox to false (on Linux 5.13 to 5.18 it forbids links)"
                 );

@@ -25,7 +25,9 @@ pub(super) fn channels(
     page: pb::AgePage,
     limit: usize,
 ) -> Result<pb::ChannelsReply, Refusal> {
-    let (mut kept, mut total, mut more) = (BTreeMap::new(), 0, false);
+    let mut kept = BTreeMap::new();
+    let mut total = 0;
+    let mut more = false;
     let keys = Keys { cf: Cf::Chan, table: &|bucket| range(bucket, 0).1, lead: 1, tail: 0, time: SORTED_TIME };
     keys.walk(db, buckets, &request.prefix, &request.prefix, |_, key, value| {
         let split = key.split_first().and_then(|(kind, id)| Some((u32::from(*kind), std::str::from_utf8(id).ok()?)));

@@ -100,7 +100,9 @@ mod tests {
 
     /// All channels from all pages, and the number of pages that were partial.
     fn pages(db: &DataDb, mut request: pb::ChannelsRequest, limit: usize, time: Duration) -> (Vec<String>, usize) {
-        let (all, mut found, mut parts) = (Buckets(0..=BUCKETS - 1), Vec::new(), 0);
+        let all = Buckets(0..=BUCKETS - 1);
+        let mut found = Vec::new();
+        let mut parts = 0;
         loop {
             let reply = within(db, &request, &all, limit, time).unwrap();
             assert!(reply.sorted && reply.channels.is_sorted_by_key(|channel| channel.id.clone()) && reply.channels.len() <= limit);

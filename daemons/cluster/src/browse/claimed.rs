@@ -14,7 +14,9 @@ use crate::limits::SORTED_TIME;
 pub(super) fn channels(db: &DataDb, request: &pb::ChannelsRequest, bucket: Bucket, limit: usize) -> Result<pb::ChannelsReply, Refusal> {
     let begin = bucket.index().to_be_bytes();
     let from = if request.after.is_empty() { begin.to_vec() } else { [&request.after[..], &[0]].concat() };
-    let (mut reply, mut fault, begun) = (pb::ChannelsReply::default(), Ok(()), Instant::now());
+    let mut reply = pb::ChannelsReply::default();
+    let mut fault = Ok(());
+    let begun = Instant::now();
     db.visit(Cf::Chan, &from, &[u8::MAX; 3], Direction::Forward, |key, value| {
         match log_of(key, value) {
             Ok((_, row, channel)) if row.claimed => reply.channels.push(channel),

@@ -24,7 +24,9 @@ pub fn edited(db: &DataDb, request: &pb::EditedRequest) -> Result<pb::EditedRepl
         return Ok(pb::EditedReply { last_ms: row.edited_ms, ..reply });
     }
     let (log, number) = (Log { db, bucket, row }, ChannelNumber(row.number));
-    let (mut records, mut looked, mut fault) = (BytesMut::new(), 0, Ok(()));
+    let mut records = BytesMut::new();
+    let mut looked = 0;
+    let mut fault = Ok(());
     let mut take = |key: &[u8], value: &[u8]| {
         let Some(IdxKey::Edited { time_ms, .. }) = idx_decode(key) else {
             return Err(StoreError::Shape { what: "key of an edited message" });

@@ -105,7 +105,9 @@ pub fn rows(db: &DataDb, request: &pb::RowsRequest) -> Result<pb::RowsReply, Ref
         Some(key) => [&keys::row(&pb::RowKey { table: request.table, ..key.clone() })?[..], &[0]].concat(),
         None => prefix.clone(),
     };
-    let (mut reply, mut bytes, mut fault) = (pb::RowsReply::default(), 0, Ok(()));
+    let mut reply = pb::RowsReply::default();
+    let mut bytes = 0;
+    let mut fault = Ok(());
     db.visit(Cf::Meta, &from, &store_keys::prefix_end(&prefix), Direction::Forward, |key, value| {
         bytes += key.len() + value.len();
         reply.more = reply.rows.len() == limit || !reply.rows.is_empty() && bytes > ANSWER_BYTES_MAX;

@@ -72,7 +72,9 @@ fn compare<'a>(log: &Log<'_>, mut rest: HashSet<&'a str>, rows: usize, found: &m
         let Some((newest, _)) = log.nearest(end - 1, Direction::Backward)? else { break };
         end = newest + 1;
         let part = PART.min(left).min(end - log.row.first_seq);
-        let (from, mut newest, mut fault) = (end - part, HashMap::new(), Ok(()));
+        let from = end - part;
+        let mut newest = HashMap::new();
+        let mut fault = Ok(());
         log.visit(from, Direction::Forward, |seq, row| {
             match decode(row) {
                 Ok(_) if seq >= end => return false,

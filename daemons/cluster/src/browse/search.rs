@@ -87,7 +87,9 @@ impl<'a> Search<'a> {
             return row.map_or(Ok(true), |row| each(Log { db, bucket, row }, reference.clone())).map(|_| None);
         }
         let from = after.map(row_place).transpose()?.map_or_else(Vec::new, |(_, key)| [&key[..], &[0]].concat());
-        let (mut looked, mut left, mut fault) = (None, None, Ok(()));
+        let mut looked = None;
+        let mut left = None;
+        let mut fault = Ok(());
         db.visit(Cf::Chan, &from, &[u8::MAX; 3], Direction::Forward, |key, value| {
             // At least one channel is searched, so that the next request makes progress.
             if looked.is_some() && Instant::now() > self.until {
@@ -160,7 +162,9 @@ impl<'a> Search<'a> {
     /// Reads the messages in their sort order.
     fn walk(&self) -> Result<pb::SearchReply, Refusal> {
         let (newer, (mut sources, is_cut)) = (self.request.newer, self.sources()?);
-        let (mut reply, mut looked, mut bytes) = (pb::SearchReply::default(), 0, 0);
+        let mut reply = pb::SearchReply::default();
+        let mut looked = 0;
+        let mut bytes = 0;
         while let Some((_, mut source)) = if newer { sources.pop_first() } else { sources.pop_last() } {
             let Some(row) = source.take(newer)? else { continue };
             (looked, reply.next) = (looked + 1, Some(place(&source.channel, &row)));
@@ -187,7 +191,10 @@ impl<'a> Search<'a> {
 
     /// Returns the logs sorted by their next message, and whether some were left out because of the limit.
     fn sources(&self) -> Result<(BTreeMap<At, Source<'a>>, bool), Refusal> {
-        let (from, newer, mut sources, mut is_cut) = (self.from()?, self.request.newer, BTreeMap::new(), false);
+        let from = self.from()?;
+        let newer = self.request.newer;
+        let mut sources = BTreeMap::new();
+        let mut is_cut = false;
         let request = self.request;
         let takes_all = request.from_uid.is_empty() && request.client_msg_no.is_empty() && request.payload.is_empty();
         // Without a filter every log has at least one result, so no more logs than results are needed.
@@ -251,7 +258,9 @@ impl Source<'_> {
         if self.ahead.len() < 2 {
             let direction = if newer { Direction::Forward } else { Direction::Backward };
             self.ahead.clear();
-            let (ahead, rows, mut bytes) = (&mut self.ahead, self.read, 0);
+            let ahead = &mut self.ahead;
+            let rows = self.read;
+            let mut bytes = 0;
             self.log.visit(self.next, direction, |seq, row| {
                 bytes += row.len();
                 ahead.push_back((seq, Bytes::copy_from_slice(row)));

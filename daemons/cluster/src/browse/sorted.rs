@@ -108,7 +108,9 @@ impl Keys<'_> {
         start: &str,
         mut take: impl FnMut(Bucket, &[u8], &[u8]) -> Result<bool, Refusal>,
     ) -> Result<(), Refusal> {
-        let (until, mut fault, mut index) = (Instant::now() + self.time, Ok(()), *buckets.0.start());
+        let until = Instant::now() + self.time;
+        let mut fault = Ok(());
+        let mut index = *buckets.0.start();
         let table = |index| Bucket::from_index(index).map(|bucket| (bucket, (self.table)(bucket)));
         let begin = |table: &[u8]| [table, &vec![0; self.lead], start.as_bytes()].concat();
         let (Some(mut at), Some((_, last))) = (table(index), table(*buckets.0.end())) else { return Ok(()) };

@@ -430,7 +430,9 @@ mod tests {
         let trims = vec![Trim { kind: 2, id: "g", first: 7, first_s: 9 }, Trim { kind: 1, id: "a@b", first: 1, first_s: 0 }];
         let delete = Delete { kind: 2, id: "g", messages: vec![(7, 70), (9, 90)] };
         let forget = Forget { kind: 8, id: "t", last_seq: 5, message_ids: vec![1, 2] };
-        let (trim, single, whole) = (encode_trims(&trims), encode_delete(&delete), encode_forget(&forget));
+        let trim = encode_trims(&trims);
+        let single = encode_delete(&delete);
+        let whole = encode_forget(&forget);
         assert_eq!((decode(&trim), decode(&single)), (Ok(Command::Trim(trims)), Ok(Command::Delete(delete))));
         assert_eq!(decode(&whole), Ok(Command::Forget(forget)));
         for command in [trim, single, whole] {

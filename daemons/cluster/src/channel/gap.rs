@@ -203,7 +203,9 @@ mod tests {
         let (first, second) = (restore(NOW_MS, NOW_MS + HOUR_MS), restore(NOW_MS + DAY_MS, NOW_MS + DAY_MS + HOUR_MS));
         let restores = Restores(vec![first, second]);
         let gap = |row: &ChanRow| restores.gap_of(row, 5);
-        let (before, between, after) = (row(1000, NOW_MS - 1), row(1000, first.start_ms), row(1000, second.start_ms));
+        let before = row(1000, NOW_MS - 1);
+        let between = row(1000, first.start_ms);
+        let after = row(1000, second.start_ms);
         assert_eq!([&before, &between, &after].map(gap), [27_200, 13_600, 0]);
         assert_eq!([&before, &between, &after].map(|row| restores.concern(row)), [true, true, false]);
         // The clock was an hour ahead when the message was stored.

@@ -38,7 +38,9 @@ pub(crate) fn count(db: &DataDb, bucket: Bucket, row: &ChanRow, seqs: &Range<u64
 /// Number of sequence numbers from `first` on that have no message. Reads at most `rows` index rows, the newest first: the thousands of numbers that
 /// a restore skips are newer than all earlier deletions.
 pub(crate) fn count_from(db: &DataDb, bucket: Bucket, row: &ChanRow, first: u64, rows: usize) -> Result<u64, StoreError> {
-    let (mut count, mut looked, seqs) = (0, 0, first..row.last_seq + 1);
+    let mut count = 0;
+    let mut looked = 0;
+    let seqs = first..row.last_seq + 1;
     visit(db, bucket, row, first, Direction::Backward, |_, gone| {
         count += common(&gone, &seqs);
         looked += 1;

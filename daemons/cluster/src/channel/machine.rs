@@ -70,7 +70,9 @@ impl ChannelMachine {
         newest: Newest,
         metrics: ApplyMetrics,
     ) -> Self {
-        let (cache, overlay, batch) = (ChanCache::new(cache_rows), Overlay::default(), Batch::new());
+        let cache = ChanCache::new(cache_rows);
+        let overlay = Overlay::default();
+        let batch = Batch::new();
         Self { place, db, state: None, cache, overlay, batch, trimmed: Vec::new(), journal, newest, metrics }
     }
 

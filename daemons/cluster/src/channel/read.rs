@@ -199,7 +199,9 @@ pub fn journal(db: &DataDb, query: &JournalQuery, applied: u64) -> Result<(Vec<p
     }
     let (from, to) = (keys::jrnl(query.group, query.after.saturating_add(1)), keys::jrnl(query.group, u64::MAX));
     let mut items: Vec<(u64, JournalItem)> = Vec::new();
-    let (mut looked_at, mut left, mut fault) = (query.after, query.limit, Ok(()));
+    let mut looked_at = query.after;
+    let mut left = query.limit;
+    let mut fault = Ok(());
     let mut ended = true;
     db.visit(Cf::Jrnl, &from, &to, Direction::Forward, |key, value| {
         if left == 0 {

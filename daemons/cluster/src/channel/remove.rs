@@ -71,7 +71,9 @@ impl Remover<'_> {
     /// A read has failed, and the state machine cannot go on.
     pub(super) fn delete(&mut self, delete: &Delete<'_>) -> Result<Bytes, StoreError> {
         let Some((bucket, key, mut row)) = self.known(delete.kind, delete.id)? else { return Ok(answer_removed(0)) };
-        let (number, old, mut removed) = (ChannelNumber(row.number), row, 0);
+        let number = ChannelNumber(row.number);
+        let old = row;
+        let mut removed = 0;
         for (seq, message_id) in delete.messages.iter().filter(|(seq, _)| (row.first_seq..=row.last_seq).contains(seq)) {
             // Another request may have removed the message at the same time.
             if self.gone(bucket, &old, &(*seq..seq + 1))? > 0 {
@@ -171,8 +173,12 @@ mod tests {
         (1..=3).for_each(|n| batch.put(Cf::Idx, client(n), n.to_be_bytes()));
         db.write(&batch).expect("written");
         batch = Batch::new();
-        let (mut overlay, mut cache, mut trimmed) = (Overlay::default(), ChanCache::new(2), Vec::new());
-        let (overlay, cache, trimmed) = (&mut overlay, &mut cache, &mut trimmed);
+        let mut overlay = Overlay::default();
+        let mut cache = ChanCache::new(2);
+        let mut trimmed = Vec::new();
+        let overlay = &mut overlay;
+        let cache = &mut cache;
+        let trimmed = &mut trimmed;
         let mut remover = Remover { db: &db, batch: &mut batch, overlay, cache, trimmed, shard: (0, 1) };
         let forget = Forget { kind: 8, id: "t", last_seq: 3, message_ids: Vec::new() };
         assert_eq!(remover.forget(&forget, &mut 0).expect("removed"), answer_removed(3));

@@ -97,7 +97,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_start_waits_for_the_clock_and_says_so() {
-        let (tries, told, stop) = (&Cell::new(0), &RefCell::new(Vec::new()), &CancellationToken::new());
+        let tries = &Cell::new(0);
+        let told = &RefCell::new(Vec::new());
+        let stop = &CancellationToken::new();
         let right_after = |count| {
             tries.set(0);
             let open = move || {

@@ -196,7 +196,9 @@ impl Shards {
     async fn open_channel(&self, channel: Arc<ChannelGroup>) -> Result<(Arc<ChannelGroup>, Group), GroupsError> {
         let parts = &self.inner.parts;
         let place = channel.place();
-        let (journal, newest, metrics) = (channel.journal().clone(), self.inner.newest.clone(), parts.metrics.channel_apply.clone());
+        let journal = channel.journal().clone();
+        let newest = self.inner.newest.clone();
+        let metrics = parts.metrics.channel_apply.clone();
         let machine = ChannelMachine::new(place, parts.db.clone(), parts.cache_rows, journal, newest, metrics);
         let group = open_group(parts, place.group, Box::new(machine)).await?;
         Ok((channel, group))

@@ -84,7 +84,9 @@ mod tests {
         let [one, two, new] = ["one", "two", "new"].map(|name| dir.path().join(name));
         node_in(&one);
         node_in(&two.join("data"));
-        let (one, two, new) = (one.display(), two.display(), new.display());
+        let one = one.display();
+        let two = two.display();
+        let new = new.display();
         // `--data DIR` sets both keys, as in the second case.
         for (text, found) in [
             (format!("rootDir: {one}"), Some(one.to_string())),

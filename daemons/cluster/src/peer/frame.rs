@@ -43,7 +43,9 @@ pub(crate) async fn read<R: AsyncRead + Unpin>(from: &mut R, most: usize) -> io:
     let length = usize::try_from(from.read_u32().await?).unwrap_or(usize::MAX);
     let length = length.checked_sub(HEAD_BYTES).filter(|length| *length <= most);
     let length = length.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "a frame has an impossible length"))?;
-    let (kind, stream, group) = (from.read_u8().await?, from.read_u32().await?, GroupId(from.read_u32().await?));
+    let kind = from.read_u8().await?;
+    let stream = from.read_u32().await?;
+    let group = GroupId(from.read_u32().await?);
     // The buffer grows with the received data. So a false length alone cannot allocate much memory.
     let mut body = BytesMut::with_capacity(length.min(WRITE_BYTES));
     while body.len() < length {

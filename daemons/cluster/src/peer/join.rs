@@ -50,7 +50,9 @@ struct Round {
 /// Joins a node with an empty folder to its cluster. Returns the id of the cluster. `None`: there is no cluster, and this node has to create it.
 /// Retries until it is let in or refused, because other nodes may start later. `waits` is called with the reason for waiting.
 pub async fn find(links: &Links, config: &Config, waits: impl Fn(String)) -> Result<Option<String>, JoinError> {
-    let (peers, node, born) = (&config.peers, config.node, born(&config.folder)?);
+    let peers = &config.peers;
+    let node = config.node;
+    let born = born(&config.folder)?;
     // Only `cluster.initNodes` decides which node creates the cluster: the node with the lowest id, after all others have answered that they have no
     // cluster.
     let first = peers.seeds.is_empty() && peers.list.iter().all(|other| other.id >= node.0);

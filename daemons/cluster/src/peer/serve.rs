@@ -140,7 +140,9 @@ impl Served<'_> {
     }
 
     fn join(&mut self, frame: Frame) {
-        let (shared, out, request) = (Arc::clone(self.shared), self.out.clone(), pb::JoinRequest::decode(frame.body.as_ref()));
+        let shared = Arc::clone(self.shared);
+        let out = self.out.clone();
+        let request = pb::JoinRequest::decode(frame.body.as_ref());
         request.iter().for_each(|request| self.hear_place(&request.address));
         self.tasks.spawn(async move {
             let reply = match request {

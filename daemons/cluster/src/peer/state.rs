@@ -169,7 +169,9 @@ mod tests {
 
     #[test]
     fn a_cut_in_one_direction_is_silence_on_both_sides() {
-        let (one, two, began) = (NodeId(1), NodeId(2), Instant::now());
+        let one = NodeId(1);
+        let two = NodeId(2);
+        let began = Instant::now();
         let (mut left, mut right) = (State::default(), State::default());
         let mut now = began;
         for _ in 0..3 {
@@ -200,7 +202,9 @@ mod tests {
 
     #[test]
     fn a_node_that_heard_an_earlier_life_of_us_does_not_hear_this_one() {
-        let (us, node, now) = (NodeId(1), NodeId(2), Instant::now());
+        let us = NodeId(1);
+        let node = NodeId(2);
+        let now = Instant::now();
         let mut before = State::of_life(5 << 40);
         let last = before.say(now, pb::State::default()).number;
         let mut state = State::of_life(9 << 40);
@@ -211,7 +215,9 @@ mod tests {
 
     #[test]
     fn a_gateway_goes_on_while_its_cluster_daemon_begins() {
-        let (mut state, node, now) = (State::default(), NodeId(3), Instant::now());
+        let mut state = State::default();
+        let node = NodeId(3);
+        let now = Instant::now();
         let table = |gateway| {
             let row = |name: &str, incarnation| Instance { name: name.into(), incarnation, ..Instance::default() };
             Some(Table { instances: vec![row("api@0", gateway), row("gateway@0", gateway)], ..Table::default() })

@@ -61,10 +61,14 @@ impl NodesService {
     /// Connects the daemons of this node with those of other nodes, in both directions. `runtime`: folder of the node's sockets.
     pub async fn connect_processes(self, runtime: PathBuf) {
         let Some(steward) = &self.steward else { return };
-        let (processes, table, sockets) = (steward.links().processes(), runtime.join(NODE_SOCKET), runtime.join("s"));
+        let processes = steward.links().processes();
+        let table = runtime.join(NODE_SOCKET);
+        let sockets = runtime.join("s");
         let ours = follow_node(&table, "cluster@0", |table| table.into_iter().for_each(|table| processes.show(table)));
         let theirs = async {
-            let (mut members, mut heard, began) = (self.nodes.agreed.follow(), processes.heard(), Instant::now());
+            let mut members = self.nodes.agreed.follow();
+            let mut heard = processes.heard();
+            let began = Instant::now();
             let mut said = None;
             loop {
                 let mut around = Around::of(&members.borrow_and_update(), self.nodes.node, &sockets, |node| steward.links().seen(node));

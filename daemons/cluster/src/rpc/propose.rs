@@ -68,7 +68,9 @@ impl Dispatch {
         let pending = Arc::new(Pending { state: Mutex::new(state) });
         for (shard, (group, commands)) in parts {
             let command = Command { now_ms, request: pb::ProposeRequest { commands } }.encode();
-            let (this, pending, began) = (Arc::clone(self), Arc::clone(&pending), Instant::now());
+            let this = Arc::clone(self);
+            let pending = Arc::clone(&pending);
+            let began = Instant::now();
             let done = Box::new(move |outcome: Result<Proposed, ProposeError>| {
                 this.metrics.slot_propose.ended(began.elapsed(), outcome.is_ok());
                 let applied = outcome.map_err(Refusal::from).and_then(|proposed| read_answer(&proposed.response).map(|_| proposed.index));

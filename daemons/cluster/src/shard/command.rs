@@ -64,7 +64,9 @@ pub fn check_propose(request: &pb::ProposeRequest) -> Result<Vec<Bucket>, Refusa
     if request.commands.len() > COMMANDS_MAX {
         return Err(Refusal::too_large("too many commands"));
     }
-    let (mut buckets, mut members, mut owed) = (Vec::with_capacity(request.commands.len()), 0, 0);
+    let mut buckets = Vec::with_capacity(request.commands.len());
+    let mut members = 0;
+    let mut owed = 0;
     for command in &request.commands {
         let bucket = keys::bucket(&command.routing_id);
         let count = if matches!(command.change, Some(pb::command::Change::Owe(_))) { &mut owed } else { &mut members };

@@ -114,7 +114,9 @@ pub fn check(letter: &pb::DeadLetter) -> Result<&str, Refusal> {
 /// Stores a letter. Above the limits the oldest ones are removed.
 pub(super) fn put(overlay: &mut Overlay, db: &DataDb, letter: pb::DeadLetter) -> Result<(), Fault> {
     let place = letter.key.clone().unwrap_or_default();
-    let (key, value, counter) = (key(&place)?, encode(&letter), counter(&place.endpoint));
+    let key = key(&place)?;
+    let value = encode(&letter);
+    let counter = counter(&place.endpoint);
     let mut kept = overlay.get(db, &counter)?.map_or(Ok(Kept::default()), |value| Kept::decode(&value))?;
     if let Some(old) = overlay.get(db, &key)? {
         kept.remove(&old);
@@ -151,13 +153,17 @@ pub fn read(db: &DataDb, request: &pb::DeadRequest) -> Result<pb::DeadReply, Ref
     if request.limit > ROWS_MAX {
         return Err(Refusal::rejected("limit is out of range"));
     }
-    let (name, prefix, limit) = (&request.endpoint, endpoint(&request.endpoint)?, usize::try_from(request.limit).unwrap_or(0));
+    let name = &request.endpoint;
+    let prefix = endpoint(&request.endpoint)?;
+    let limit = usize::try_from(request.limit).unwrap_or(0);
     let from = match &request.after {
         // The next possible key after `after`.
         Some(after) => [key(&pb::DeadKey { endpoint: name.clone(), ..after.clone() })?, vec![0]].concat(),
         None => prefix.clone(),
     };
-    let (mut reply, mut bytes, mut fault) = (pb::DeadReply::default(), 0, Ok(()));
+    let mut reply = pb::DeadReply::default();
+    let mut bytes = 0;
+    let mut fault = Ok(());
     db.visit(Cf::Meta, &from, &prefix_end(&prefix), Direction::Forward, |key, value| {
         bytes += value.len();
         reply.more = reply.letters.len() == limit || !reply.letters.is_empty() && bytes > ANSWER_BYTES_MAX;

@@ -175,7 +175,9 @@ pub fn read(db: &DataDb, request: &pb::EventsRequest) -> Result<pb::EventsReply,
 
 /// Client numbers of a channel's streams that have events.
 pub fn of_channel(db: &DataDb, channel: &pb::ChannelRef) -> Result<Vec<String>, StoreError> {
-    let (mut name, mut found, mut fault) = (vec![u8::try_from(channel.r#type).unwrap_or(0)], Vec::new(), Ok(()));
+    let mut name = vec![u8::try_from(channel.r#type).unwrap_or(0)];
+    let mut found = Vec::new();
+    let mut fault = Ok(());
     if keys::put_id(&mut name, &channel.id).is_err() {
         return Ok(found);
     }
@@ -197,7 +199,9 @@ pub fn of_channel(db: &DataDb, channel: &pb::ChannelRef) -> Result<Vec<String>, 
 /// State of a stream, with complete texts. Empty: there are no events.
 fn one(db: &DataDb, stream: &StreamPrefix) -> Result<pb::Events, StoreError> {
     let prefix = stream.prefix();
-    let (mut events, mut keys, mut fault) = (pb::Events::default(), HashMap::new(), Ok(()));
+    let mut events = pb::Events::default();
+    let mut keys = HashMap::new();
+    let mut fault = Ok(());
     db.visit(Cf::Meta, &prefix, &prefix_end(&prefix), Direction::Forward, |key, value| {
         fault = key.get(prefix.len()..).unwrap_or_default().split_first().ok_or(SHAPE).and_then(|(kind, rest)| {
             match *kind {

@@ -215,7 +215,9 @@ impl ShardMachine {
         let (key, mut offers) = self.offers(&ack.uid)?;
         let before = offers.clone();
         for position in offers.acknowledge(ack.seq) {
-            let (uid, channel, commands) = (ack.uid.clone(), position.channel, Some(position.seq));
+            let uid = ack.uid.clone();
+            let channel = position.channel;
+            let commands = Some(position.seq);
             let change = pb::ConversationChange { uid, channel, commands, how: pb::How::IfPresent.into(), ..Default::default() };
             self.conversation(&change, now_ms)?;
         }

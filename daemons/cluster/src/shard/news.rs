@@ -49,7 +49,9 @@ pub fn news(db: &DataDb, lasts: &Lasts, request: &pb::NewsRequest, rows_max: u32
     }
     let mut query = pb::HeadOf { uid: request.uid.clone(), ..pb::HeadOf::default() };
     // For commands, the reply has no messages: the caller reads them from the command logs, the oldest first.
-    let (mut reply, mut bytes, mut is_full) = (pb::NewsReply::default(), 0, request.kinds() == Kinds::Commands);
+    let mut reply = pb::NewsReply::default();
+    let mut bytes = 0;
+    let mut is_full = request.kinds() == Kinds::Commands;
     let mut messages = 0;
     for part in candidates.chunks(TOGETHER) {
         let keys: Vec<&[u8]> = part.iter().map(|candidate| &candidate.log[..]).collect();
@@ -94,7 +96,10 @@ fn candidates(db: &DataDb, lasts: &Lasts, request: &pb::NewsRequest, rows_max: u
     let prefix = keys::conversations(&request.uid)?;
     let wanted = Wanted::new(&request.known, request.unread, &request.excluded);
     let conversations_max = rows_max.saturating_mul(CONVERSATIONS_PER_ROW).min(ROWS_MAX);
-    let (mut candidates, mut rows, mut found, mut fault) = (Vec::new(), 0, 0, Ok(()));
+    let mut candidates = Vec::new();
+    let mut rows = 0;
+    let mut found = 0;
+    let mut fault = Ok(());
     let mut consider = |log: &str, kind, row, bound| {
         let log = chan(keys::bucket(log), kind, log.as_bytes());
         if lasts.get(db, &log).is_none_or(|last| last > bound) {

@@ -109,7 +109,9 @@ pub fn offers(db: &DataDb, uid: &str) -> Result<Offers, Refusal> {
 
 /// Pending conversation changes of the channels in some buckets.
 pub fn owed(db: &DataDb, request: &pb::OwedRequest) -> Result<pb::OwedReply, Refusal> {
-    let (mut reply, mut bytes, mut fault) = (pb::OwedReply::default(), 0, Ok(()));
+    let mut reply = pb::OwedReply::default();
+    let mut bytes = 0;
+    let mut fault = Ok(());
     for bucket in &request.buckets {
         let bucket = u16::try_from(*bucket).ok().and_then(Bucket::from_index);
         let prefix = keys::owed_in(bucket.ok_or_else(|| Refusal::rejected("bucket is out of range"))?);

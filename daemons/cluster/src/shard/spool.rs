@@ -104,7 +104,9 @@ pub fn oldest(db: &DataDb, request: &pb::SpoolRequest) -> Result<pb::SpoolReply,
         Some(after) => [prefix.as_slice(), &after.time_ms.to_be_bytes(), &after.number.to_be_bytes(), &[0]].concat(),
         None => prefix.clone(),
     };
-    let (mut reply, mut bytes, mut fault) = (pb::SpoolReply::default(), 0, Ok(()));
+    let mut reply = pb::SpoolReply::default();
+    let mut bytes = 0;
+    let mut fault = Ok(());
     db.visit(Cf::Meta, &from, &prefix_end(&prefix), Direction::Forward, |key, value| {
         bytes += value.len();
         reply.more = !reply.rows.is_empty() && (reply.rows.len() == limit || bytes > ANSWER_BYTES_MAX);

@@ -100,7 +100,9 @@ mod tests {
 
     #[test]
     fn only_rows_of_messages_below_the_flushed_first_one_are_garbage() {
-        let (garbage, bucket, channel) = (Garbage::default(), Bucket::of("g"), ChannelNumber(7));
+        let garbage = Garbage::default();
+        let bucket = Bucket::of("g");
+        let channel = ChannelNumber(7);
         let client = ClientNo { number: 1, payload: 2 };
         let place = |seq: u64| [7_u64.to_be_bytes(), seq.to_be_bytes()].concat();
         let dropped = |seq: u64| {

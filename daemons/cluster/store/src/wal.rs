@@ -233,7 +233,9 @@ impl Log {
 
     /// Checks all records. `Err`: start of the first incomplete or broken one, and the reason.
     fn walk(&mut self, next_sequence: &mut Option<u64>, gap: &mut Option<LogPlace>) -> Result<(), (u64, Broken)> {
-        let (mut at, mut start, mut within) = (0, 0, false);
+        let mut at = 0;
+        let mut start = 0;
+        let mut within = false;
         // Sequence number and count may be spread over two fragments.
         let mut head = Vec::with_capacity(BATCH_HEADER_BYTES);
         while at < self.len {

@@ -49,7 +49,9 @@ async fn a_changed_message_is_stored_once_whatever_its_repetition_holds() {
     assert_eq!((&*stored[0].message_ids, &*stored[0].message_seqs), (&[4_i64][..], &[2_u64][..]));
 
     let stored = |payload: &[u8]| {
-        let (from_uid, client_msg_no, payload) = ("ann".into(), "n1".into(), Some(payload.to_vec()));
+        let from_uid = "ann".into();
+        let client_msg_no = "n1".into();
+        let payload = Some(payload.to_vec());
         Of::Stored(pb::StoredKey { channel: Some(group("g1")), message_id: 9, from_uid, client_msg_no, payload })
     };
     for (payload, id) in [(&b"damn"[..], 1), (b"****", 4), (b"####", 0)] {

@@ -10,7 +10,9 @@ use crate::node::{Node, config};
 use crate::restored::{backup, unpack};
 
 fn edit(message_seq: u32, expected_version: u32, request_id: &str, payload: &'static str) -> pb::EditRequest {
-    let (channel, request_id, payload) = (Some(group("g1")), request_id.into(), payload.into());
+    let channel = Some(group("g1"));
+    let request_id = request_id.into();
+    let payload = payload.into();
     pb::EditRequest { channel, message_seq, expected_version, request_id, payload }
 }
 

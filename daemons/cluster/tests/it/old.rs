@@ -40,7 +40,9 @@ async fn a_node_with_more_than_the_others_have_left_takes_their_copies() {
     let configs =
         [serves(folders[0].path(), first_port), joins(folders[1].path(), 1002, first_port), joins(folders[2].path(), 1003, first_port)];
     let open = async |at: usize| Node::open_with(folders[at].path(), &configs[at]).await.unwrap();
-    let (first, second, third) = (open(0).await, open(1).await, open(2).await);
+    let first = open(0).await;
+    let second = open(1).await;
+    let third = open(2).await;
     three_votes(&first).await;
     write(&first, 1_001).await;
     equal(&[&first, &second, &third]).await;

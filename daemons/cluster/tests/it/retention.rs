@@ -69,7 +69,9 @@ async fn a_deleted_message_is_gone_and_its_repetition_is_not_stored() {
     // With and without a client number.
     assert_eq!(write(&mut client, "g", [3, 4, 10, 11]).await, [(3, 3), (4, 4), (10, 10), (11, 11)]);
     let stored = |payload: Option<&[u8]>, message_id| {
-        let (from_uid, client_msg_no, payload) = ("u0".into(), "no3".into(), payload.map(<[u8]>::to_vec));
+        let from_uid = "u0".into();
+        let client_msg_no = "no3".into();
+        let payload = payload.map(<[u8]>::to_vec);
         Of::Stored(pb::StoredKey { channel: Some(group("g")), message_id, from_uid, client_msg_no, payload })
     };
     for (payload, id, found) in [(Some(&b"message 3"[..]), 77, 3), (None, 3, 3), (None, 77, 0)] {

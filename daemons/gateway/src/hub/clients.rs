@@ -140,7 +140,9 @@ impl Hub {
                 self.metrics.output_orphans.inc();
                 continue;
             };
-            let (at, version, keys) = (session.at, session.version, session.keys());
+            let at = session.at;
+            let version = session.version;
+            let keys = session.keys();
             let recv = keys.as_ref().and_then(|_| *parsed.get_or_insert_with(|| decode_recv(frame, version)));
             let (Some(keys), Some(recv)) = (keys, recv) else {
                 self.write(at, frame.clone());

@@ -89,7 +89,9 @@ impl Hub {
         let Left { sessions, in_flight, subs, answers, lost } = left;
         let authenticated = sessions.values().filter(|session| session.is_authenticated()).count();
         self.metrics.sessions.add(i64::try_from(authenticated).unwrap_or(i64::MAX));
-        (self.sessions, self.in_flight, self.subs) = (sessions, in_flight, subs);
+        self.sessions = sessions;
+        self.in_flight = in_flight;
+        self.subs = subs;
         self.commands.extend(answers.into_iter().map(|(at, answer)| Command::Suback(at, answer)));
         lost
     }

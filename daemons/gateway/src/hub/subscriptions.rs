@@ -33,7 +33,10 @@ impl Hub {
             false => drop(channels.remove(sub.channel_id.as_str())),
         }
         session.channels.take_if(|channels| channels.is_empty());
-        let (bucket, json, version, dialect) = (session.bucket, session.json, session.version, session.dialect);
+        let bucket = session.bucket;
+        let json = session.json;
+        let version = session.version;
+        let dialect = session.dialect;
         let body = self.encoder.encode(&item::Subscription { conn: at.conn, channel_id: &sub.channel_id });
         let answer = Suback::to(sub, refused.unwrap_or(Reason::SUCCESS));
         self.scratch.clear();

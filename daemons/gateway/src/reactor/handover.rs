@@ -64,7 +64,9 @@ impl Reactors {
     #[must_use]
     pub fn stand_still(&self, within: Duration) -> Option<Still> {
         let until = Instant::now() + within;
-        let (mut resting, mut held, mut told) = (Vec::new(), Vec::new(), Vec::new());
+        let mut resting = Vec::new();
+        let mut held = Vec::new();
+        let mut told = Vec::new();
         for sub in &self.subs {
             let ((rests, rest), (word, all_rest)) = (sync_channel(1), sync_channel(1));
             let (tell, stood) = sync_channel(1);
@@ -152,7 +154,10 @@ impl Left {
 impl Client {
     fn unpack(mut state: pb::ClientState, slot: u32, reactor: u16) -> Option<Self> {
         let at = At { conn: ConnId(state.conn), slot, reactor };
-        let (number, end, client, eof) = (state.socket, state.end.take(), state.client, state.eof);
+        let number = state.socket;
+        let end = state.end.take();
+        let client = state.client;
+        let eof = state.eof;
         let (mut output, session) = (Vec::from(std::mem::take(&mut state.output)), state.tls.take());
         let ending = match end {
             Some(pb::EndState { reason, flush, half_closed }) => {

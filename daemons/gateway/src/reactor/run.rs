@@ -375,7 +375,9 @@ pub(super) fn work_on(
     if slot.out.capacity() == 0 {
         slot.out = workspace.pool.get();
     }
-    let (was_starved, was_put_off, conn) = (slot.conn.starved, slot.conn.put_off, &mut slot.conn);
+    let was_starved = slot.conn.starved;
+    let was_put_off = slot.conn.put_off;
+    let conn = &mut slot.conn;
     let mut cx = Cx {
         out: &mut slot.out,
         events: &mut workspace.events,

@@ -77,7 +77,9 @@ pub(crate) fn logged_in(rig: &Rig) -> (Client<Sealed>, wk_gateway::exchange::Log
 fn handshakes_are_done_before_another_program_serves(on: Reactor) {
     let (from, to) = (Rig::start(settings(on)), Rig::start(settings(on)));
     let came = |bytes: usize| from.until(|| from.metrics.bytes_in.get() == bytes as u64);
-    let (mut cut, mut cut_session, silent) = (Client::connect(from.tls), session(&TLS13, &[]), Client::connect(from.tls));
+    let mut cut = Client::connect(from.tls);
+    let mut cut_session = session(&TLS13, &[]);
+    let silent = Client::connect(from.tls);
     let (mut hello, mut all) = (Vec::new(), 100);
     cut_session.write_tls(&mut hello).unwrap();
     cut.send(&hello[..100]);

@@ -96,7 +96,9 @@ impl Host {
     /// # Errors
     /// [`Error`].
     pub async fn reply(&self, to: &RecvPacket, text: &str) -> Result<i64, Error> {
-        let (from_uid, channel_id, channel_type) = (to.to_uid.clone(), to.answer_to(), to.channel_type);
+        let from_uid = to.to_uid.clone();
+        let channel_id = to.answer_to();
+        let channel_type = to.channel_type;
         self.send(&Sending { from_uid, channel_id, channel_type, payload: text_payload(text), ..Sending::default() }).await
     }
 
@@ -105,7 +107,9 @@ impl Host {
     /// # Errors
     /// [`Error`].
     pub async fn open_stream(&self, to: &RecvPacket) -> Result<Stream, Error> {
-        let (from_uid, channel_id, channel_type) = (to.to_uid.clone(), to.answer_to(), to.channel_type);
+        let from_uid = to.to_uid.clone();
+        let channel_id = to.answer_to();
+        let channel_type = to.channel_type;
         let first = Sending { from_uid, channel_id, channel_type, payload: text_payload(""), ..Sending::default() };
         let opened: StreamNo = self.call("/stream/open", &first).await?;
         let of = Piece {

@@ -33,7 +33,9 @@ impl Routes {
 
 /// Returns the path segments that match `:names`. `None`: the path does not match.
 fn parts(pattern: &str, path: &str) -> Option<Vec<(String, String)>> {
-    let (mut wanted, mut given, mut found) = (pattern.split('/'), path.split('/'), Vec::new());
+    let mut wanted = pattern.split('/');
+    let mut given = path.split('/');
+    let mut found = Vec::new();
     loop {
         match (wanted.next(), given.next()) {
             (None, None) => return Some(found),

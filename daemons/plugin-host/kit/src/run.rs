@@ -60,7 +60,9 @@ pub(crate) async fn run(plugin: Plugin) -> Result {
 
 /// Parses `--socket PATH --sandbox FOLDER`, also with `=` or a single dash. Other arguments are ignored.
 fn place(words: impl Iterator<Item = String>) -> (PathBuf, PathBuf) {
-    let (mut socket, mut folder, mut words) = (PathBuf::from("plugin.sock"), PathBuf::from("."), words);
+    let mut socket = PathBuf::from("plugin.sock");
+    let mut folder = PathBuf::from(".");
+    let mut words = words;
     while let Some(word) = words.next() {
         let (name, value) = word.split_once('=').map_or((word.as_str(), None), |(name, value)| (name, Some(value.to_owned())));
         match name.trim_start_matches('-') {
@@ -110,7 +112,9 @@ impl Life {
         };
         let listen = async {
             out.send(frame::connect(self.host.next_id(), &self.plugin.no)).await.ok();
-            let (mut bytes, mut heard, mut lanes) = (BytesMut::new(), Instant::now(), HashMap::new());
+            let mut bytes = BytesMut::new();
+            let mut heard = Instant::now();
+            let mut lanes = HashMap::new();
             let mut beat = heard + BEAT_EVERY;
             let mut register = Some(Box::pin(self.register(is_set_up)));
             loop {

@@ -141,7 +141,10 @@ async fn fetch(source: &Source, draft: &Path, env: &[(String, String)]) -> Resul
     if answer.status() != StatusCode::OK {
         return Err(InstallError::Status(answer.status()));
     }
-    let (mut file, mut sum, mut head, mut size) = (File::create(draft)?, Context::new(&SHA256), Vec::new(), 0);
+    let mut file = File::create(draft)?;
+    let mut sum = Context::new(&SHA256);
+    let mut head = Vec::new();
+    let mut size = 0;
     while let Some(chunk) = answer.chunk().await.map_err(failed)? {
         size += chunk.len();
         if size > PROGRAM_BYTES_MAX {

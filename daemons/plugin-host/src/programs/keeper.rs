@@ -81,7 +81,9 @@ impl Keeper {
     fn begin(self: &Arc<Self>, care: &Arc<Care>, name: String, stamp: Stamp) -> Arc<Program> {
         let program = Arc::new(Program::new(name));
         program.wish.send_modify(|wish| wish.stamp = Some(stamp));
-        let (keeper, care, cared) = (Arc::clone(self), Arc::clone(care), Arc::clone(&program));
+        let keeper = Arc::clone(self);
+        let care = Arc::clone(care);
+        let cared = Arc::clone(&program);
         self.tasks.spawn(async move {
             // While the process was ending, a new file with the same name may have been added.
             while !keeper.is_over(&cared) {
@@ -280,7 +282,9 @@ impl Programs for Keeper {
     async fn install(&self, url: &str) -> Result<String, Status> {
         let refused = |err: super::install::InstallError| Status::invalid_argument(err.to_string());
         let source = Source::parse(url).map_err(refused)?;
-        let (name, folder, env) = (source.name.clone(), self.rules.folder.clone(), self.rules.env.clone());
+        let name = source.name.clone();
+        let folder = self.rules.folder.clone();
+        let env = self.rules.env.clone();
         // A separate task, so that the installation continues even if the caller disconnects.
         let installed = tokio::spawn(async move { install(&source, &folder, &env).await });
         installed.await.map_err(|err| Status::internal(err.to_string()))?.map_err(refused)?;

@@ -127,8 +127,12 @@ pub(super) async fn write(host: &Host, caller: &str, request: kit::StreamWriteRe
         Some(stream) => stream,
         // The stream was opened before a restart of the host, so take its channel and sender from the request.
         None if !no.is_empty() && !request.channel_id.is_empty() && !request.from_uid.is_empty() && host.streams().room(caller) => {
-            let (plugin, message_id, written) = (caller.to_owned(), 0, Instant::now());
-            let (from_uid, channel_id, channel_type) = (request.from_uid, request.channel_id, request.channel_type);
+            let plugin = caller.to_owned();
+            let message_id = 0;
+            let written = Instant::now();
+            let from_uid = request.from_uid;
+            let channel_id = request.channel_id;
+            let channel_type = request.channel_type;
             let stream = Stream { plugin, from_uid, channel_id, channel_type, message_id, written };
             host.streams().insert(no.clone(), stream.clone());
             stream

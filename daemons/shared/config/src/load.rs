@@ -116,7 +116,10 @@ pub fn load(inputs: &Inputs<'_>) -> Result<Loaded, ConfigError> {
     if let Some((name, text)) = inputs.file {
         name.clone_into(&mut loader.file_name);
         let read = file::parse(name, text);
-        (loader.entries, loader.problems, loader.warnings, loader.typos) = (read.entries, read.problems, read.warnings, read.typos);
+        loader.entries = read.entries;
+        loader.problems = read.problems;
+        loader.warnings = read.warnings;
+        loader.typos = read.typos;
     }
     loader.vars = inputs.env.iter().filter(|(name, _)| name.starts_with(PREFIX)).map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
     loader.without = inputs.without.iter().map(|key| key.to_ascii_lowercase()).collect();

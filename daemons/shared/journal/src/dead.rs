@@ -71,7 +71,10 @@ pub async fn retry(letters: &dyn Letters, sender: &dyn Sender, request: api::Ret
     let until = Instant::now() + DEAD_RETRY_TIME;
     let page = letters.read(pb::DeadRequest { endpoint: request.name, after: request.after, limit: DEAD_PAGE }).await?;
     let (mut reply, mut more) = (api::RetryDeadReply::default(), page.more);
-    let (mut done, mut refused, mut last, mut failed) = (Vec::new(), Vec::new(), None, None);
+    let mut done = Vec::new();
+    let mut refused = Vec::new();
+    let mut last = None;
+    let mut failed = None;
     for letter in page.letters {
         if Instant::now() >= until {
             more = true;
@@ -96,7 +99,9 @@ pub async fn retry(letters: &dyn Letters, sender: &dyn Sender, request: api::Ret
                 done.push(key);
             }
             Sent::Away(reason) => {
-                (reply.error, reply.down, more) = (reason, true, false);
+                reply.error = reason;
+                reply.down = true;
+                more = false;
                 break;
             }
             Sent::Refused(reason) => {

@@ -187,7 +187,9 @@ impl Feed {
             return self.try_again(at).await;
         }
         let Some(batch) = self.queue.batch(self.trial.size(), self.parts.terms.pace.bytes) else { return };
-        let (size, last_s, began) = (batch.size(), batch.messages.last().map_or(0, |message| message.timestamp_s), Instant::now());
+        let size = batch.size();
+        let last_s = batch.messages.last().map_or(0, |message| message.timestamp_s);
+        let began = Instant::now();
         match self.offer(&batch).await {
             None => {}
             Some(Ok(())) => {
@@ -272,11 +274,15 @@ impl Feed {
         };
         match passed.await {
             Ok((passed, upto)) if upto > before => {
-                let (consumer, messages, reason) = (&*self.parts.name, passed.messages, &failure.reason);
+                let consumer = &*self.parts.name;
+                let messages = passed.messages;
+                let reason = &failure.reason;
                 tracing::warn!(consumer, group = self.group, messages, reason, "old messages are passed over");
                 self.parts.consumer.gave_up(messages - self.passed.as_ref().map_or(0, |before| before.messages));
                 self.pending(-count(self.queue.messages()));
-                (self.queue, self.after, self.passed) = (Queue::default(), upto, Some(passed));
+                self.queue = Queue::default();
+                self.after = upto;
+                self.passed = Some(passed);
                 self.held.clear();
                 self.trial.gone(usize::MAX);
                 self.moved(Some(upto));

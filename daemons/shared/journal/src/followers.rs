@@ -71,7 +71,9 @@ impl Followers {
     pub async fn register_since(&self, name: &str, time_ms: i64) -> Result<(Registered, i64), CallError> {
         self.remove(name).await?;
         let ends = self.journal.load(name).await?.applied;
-        let (mut starts, mut oldest_ms, mut older) = (Vec::with_capacity(ends.len()), None, false);
+        let mut starts = Vec::with_capacity(ends.len());
+        let mut oldest_ms = None;
+        let mut older = false;
         for (group, &end) in (0_u32..).zip(&ends) {
             let start = seek::older_than(&*self.journal, group, 0, end, time_ms).await?;
             if start == 0 {

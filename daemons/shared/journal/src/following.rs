@@ -246,7 +246,10 @@ fn run(parts: &Arc<Parts>, starts: &[u64], ends: Option<&[u64]>, scope: &Scope) 
         feeds.spawn(Feed::new(Arc::clone(parts), group, *after, upto, stop.clone()).run());
     }
     feeds.close();
-    let (has_end, parts, ending, ended) = (ends.is_some(), Arc::clone(parts), feeds.clone(), stop.clone());
+    let has_end = ends.is_some();
+    let parts = Arc::clone(parts);
+    let ending = feeds.clone();
+    let ended = stop.clone();
     scope.tasks.spawn(async move {
         ending.wait().await;
         parts.followers.cursors.save(parts.journal()).await;

@@ -118,7 +118,9 @@ impl Queue {
     pub(crate) fn batch(&self, messages_max: usize, bytes_max: usize) -> Option<Batch<'_>> {
         let lane = self.first_free()?.lane;
         // The sizes include brackets around the messages and commas between them.
-        let (mut messages, mut items, mut bytes) = (Vec::with_capacity(messages_max.min(self.free())), 0, 1);
+        let mut messages = Vec::with_capacity(messages_max.min(self.free()));
+        let mut items = 0;
+        let mut bytes = 1;
         for item in &self.items {
             if let Some(message) = item.message.as_ref().filter(|_| !item.held) {
                 bytes += message.body.len() + 1;

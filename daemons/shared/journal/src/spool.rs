@@ -65,12 +65,17 @@ pub struct Unwritten {
 /// Divides items into rows, in order.
 #[must_use]
 pub fn rows(items: &[Item]) -> Vec<&[Item]> {
-    let (mut rows, mut rest, mut end, mut bytes) = (Vec::new(), items, 0, 0);
+    let mut rows = Vec::new();
+    let mut rest = items;
+    let mut end = 0;
+    let mut bytes = 0;
     while let Some((_, body)) = rest.get(end) {
         if end > 0 && bytes + body.len() > ROW_BYTES {
             let (row, others) = rest.split_at(end);
             rows.push(row);
-            (rest, end, bytes) = (others, 0, 0);
+            rest = others;
+            end = 0;
+            bytes = 0;
         } else {
             bytes += body.len();
             end += 1;
@@ -143,7 +148,9 @@ impl Spool {
         let values: Vec<_> = rows.iter().map(|row| encode(row)).collect();
         let (mut places, mut values) = (Vec::with_capacity(rows.len()), values.into_iter().peekable());
         while values.peek().is_some() {
-            let (stored, mut commands, mut bytes) = (places.len(), Vec::new(), 0);
+            let stored = places.len();
+            let mut commands = Vec::new();
+            let mut bytes = 0;
             while let Some(value) = values.next_if(|value| commands.is_empty() || bytes + value.len() <= PROPOSAL_BYTES) {
                 let place = self.next();
                 bytes += value.len();

@@ -96,7 +96,9 @@ impl Suspect {
 
     /// The consumer takes nothing, and nothing is sent before `until`. This time does not count against the message.
     pub fn waits(&mut self, until: Instant) {
-        (self.first, self.ended, self.steps) = (None, until, 0);
+        self.first = None;
+        self.ended = until;
+        self.steps = 0;
     }
 
     /// True when newer messages of the same channel should be tried, because nothing else shows whether the consumer takes messages. Only right after

@@ -100,7 +100,9 @@ mod tests {
 
     /// Requests until the bad one of `count` messages is alone, and the messages before it.
     fn search(count: usize, bad: usize, trouble: Trouble) -> (usize, usize) {
-        let (mut trial, mut first, mut requests) = (Trial::new(count), 0, 0);
+        let mut trial = Trial::new(count);
+        let mut first = 0;
+        let mut requests = 0;
         loop {
             let size = trial.size().min(count - first);
             requests += 1;

@@ -315,7 +315,9 @@ fn private_dir(dir: &Path) -> Result<(), LaunchError> {
 
 fn parse_instance(text: &str) -> Option<(InstanceName, u64, Incarnation)> {
     let mut parts = text.split('/');
-    let (instance, generation, nonce) = (parts.next()?, parts.next()?, parts.next()?);
+    let instance = parts.next()?;
+    let generation = parts.next()?;
+    let nonce = parts.next()?;
     let incarnation = Incarnation::from_str_radix(nonce, 16).ok().filter(|n| *n != 0)?;
     let named = instance.contains('@').then(|| instance.parse().ok())??;
     parts.next().is_none().then_some((named, generation.parse().ok()?, incarnation))

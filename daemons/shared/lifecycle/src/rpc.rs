@@ -103,7 +103,9 @@ impl Admin for AdminService {
         log.set_filter(filter).map_err(|e| Status::invalid_argument(e.to_string()))?;
         tracing::info!(filter, for_ms, "log filter changed");
         // The timer of an earlier change must not end this one.
-        let (mut back, log, time) = (JoinSet::new(), log.clone(), Duration::from_millis(*for_ms));
+        let mut back = JoinSet::new();
+        let log = log.clone();
+        let time = Duration::from_millis(*for_ms);
         if !time.is_zero() {
             back.spawn(async move {
                 sleep(time).await;

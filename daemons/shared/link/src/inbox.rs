@@ -241,7 +241,9 @@ impl Inbox {
         if self.owes() == Owes::Nothing {
             return None;
         }
-        (self.dirty, self.hurry, self.fresh_count) = (false, false, 0);
+        self.dirty = false;
+        self.hurry = false;
+        self.fresh_count = 0;
         let fresh = std::mem::take(&mut self.fresh_failed);
         let failed = self.failed.iter().skip(self.failed.len() - fresh).copied().collect();
         Some(Report { received: self.received, settled: std::mem::take(&mut self.fresh), failed })

@@ -104,7 +104,10 @@ impl Peer {
     }
 
     fn new((node, name): Name, incarnation: Incarnation) -> Self {
-        let (text, inbox, wake, stream) = (name.to_string(), Mutex::default(), Notify::new(), Mutex::default());
+        let text = name.to_string();
+        let inbox = Mutex::default();
+        let wake = Notify::new();
+        let stream = Mutex::default();
         Self { inner: Arc::new(PeerInner { node, name, text, incarnation, inbox, wake, stream }) }
     }
 
@@ -202,7 +205,9 @@ impl LinkServer {
 
     /// Like [`LinkServer::new`], with the end of the previous run. Senders are informed, so that they blame the right item.
     pub fn after(me: InstanceName, incarnation: Incarnation, handler: Arc<dyn Handler>, past: Past) -> Self {
-        let (peers, closing, streams) = (Mutex::default(), CancellationToken::new(), TaskTracker::new());
+        let peers = Mutex::default();
+        let closing = CancellationToken::new();
+        let streams = TaskTracker::new();
         let inner =
             ServerInner { me: me.to_string(), incarnation, handler, past, peers, table: std::sync::OnceLock::new(), closing, streams };
         Self { inner: Arc::new(inner) }

@@ -207,7 +207,9 @@ impl LinkSet {
         stop: CancellationToken,
     ) -> Self {
         let (routing, tasks_of) = (RwLock::default(), tasks.clone());
-        let (moving, freed, known) = (AtomicBool::new(false), Notify::new(), AtomicU64::new(0));
+        let moving = AtomicBool::new(false);
+        let freed = Notify::new();
+        let known = AtomicU64::new(0);
         let among = AtomicU16::new(0);
         let shared = Arc::new(Shared { config, routing, table, hooks, tasks: tasks_of, stop, moving, freed, known, among });
         shared.take_over(left);

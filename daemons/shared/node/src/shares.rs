@@ -246,7 +246,9 @@ mod tests {
         /// steps, and in the end the shares are the wanted ones.
         #[test]
         fn shares_follow_what_is_wanted(steps in prop::collection::vec((any::<bool>(), 1u16..4, 1u16..4, 1u64..900), 1..80)) {
-            let (mut shares, mut now, mut want) = (shares(), 0, [(USER, 1), (PUSH, 1)]);
+            let mut shares = shares();
+            let mut now = 0;
+            let mut want = [(USER, 1), (PUSH, 1)];
             let mut agreements = 0;
             for (agreed, user, push, ms) in steps.into_iter().chain(std::iter::repeat_n((true, 2, 3, 700), 20)) {
                 now += ms;

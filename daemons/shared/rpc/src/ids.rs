@@ -56,7 +56,9 @@ impl IdSupply {
 
     /// Like [`IdSupply::new`], for another program in the same process. `last` is the newest id of the previous program.
     pub fn behind(last: MessageId, owner: Incarnation, side: IdSide) -> Self {
-        let (maker, made, missed) = (IdMaker::behind(last), AtomicU64::new(0), AtomicBool::new(false));
+        let maker = IdMaker::behind(last);
+        let made = AtomicU64::new(0);
+        let missed = AtomicBool::new(false);
         Self { shared: Arc::new(Shared { maker, owner, side, made, missed, wanted: Notify::new(), renewed: Notify::new() }) }
     }
 

@@ -145,7 +145,9 @@ mod tests {
             let found = parse(filter).unwrap();
             [tracing::Level::DEBUG, tracing::Level::INFO, tracing::Level::WARN].map(|level| found.would_enable(target, &level))
         };
-        let (debug, info, warn) = ([true; 3], [false, true, true], [false, false, true]);
+        let debug = [true; 3];
+        let info = [false, true, true];
+        let warn = [false, false, true];
         for target in ["wk_api::service", "wk_manager::alerts", "wk_business", "wk_import::run"] {
             assert_eq!(level("warn,wk_api=info", target), info, "{target}");
         }

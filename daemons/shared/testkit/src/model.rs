@@ -88,7 +88,9 @@ impl Model {
     pub fn join(&mut self, uid: &str, channel: &ChannelKey) {
         let (last, command) = (self.last(channel), self.last(&Self::command_log(channel)));
         let position = self.positions.entry((uid.to_owned(), channel.clone())).or_default();
-        (position.chat, position.read, position.deleted) = (true, position.read.max(last), 0);
+        position.chat = true;
+        position.read = position.read.max(last);
+        position.deleted = 0;
         if !position.command {
             (position.command, position.commands) = (true, command);
         }

@@ -44,7 +44,9 @@ impl Moderator {
     /// Another process uses the address.
     pub fn live(&mut self) -> anyhow::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (asked, count, held) = (Arc::clone(&self.asked), self.count.clone(), self.held.subscribe());
+        let asked = Arc::clone(&self.asked);
+        let count = self.count.clone();
+        let held = self.held.subscribe();
         let answer = async move |body: String| {
             // An error means that the test is over.
             drop(held.clone().wait_for(|held| !held).await);

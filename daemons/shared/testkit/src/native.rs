@@ -52,7 +52,11 @@ impl Native {
             listeners.push((daemon, TcpListener::bind("127.0.0.1:0")?));
         }
         let addr = |at: usize| listeners.get(at).map_or(Ok("127.0.0.1:0".parse()?), |(_, l)| l.local_addr().map_err(anyhow::Error::from));
-        let (root, tcp, ws, http, manager) = (dir.path().display(), addr(0)?, addr(1)?, addr(2)?, addr(3)?);
+        let root = dir.path().display();
+        let tcp = addr(0)?;
+        let ws = addr(1)?;
+        let http = addr(2)?;
+        let manager = addr(3)?;
         let text = format!(
             "rootDir: {root}\ndataDir: {root}/data\naddr: tcp://{tcp}\nwsAddr: ws://{ws}\nhttpAddr: {http}\nmanager:\n  addr: {manager}\n\
              supervisor:\n  runtimeDir: {root}/r\ncluster:\n  nodeId: {NODE_ID}\n  addr: tcp://127.0.0.1:0\n{extra}\n"

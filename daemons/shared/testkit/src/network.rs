@@ -150,7 +150,9 @@ mod tests {
             return crate::skip("networks need root");
         }
         let network = Network::new(2).unwrap();
-        let (one, two, here) = (network.machine(1).ip, network.machine(2).ip, network.here());
+        let one = network.machine(1).ip;
+        let two = network.machine(2).ip;
+        let here = network.here();
         assert!(reaches(&network, 1, two) && reaches(&network, 2, one) && reaches(&network, 1, here));
         network.plug(1, false).unwrap();
         assert!(misses(&network, 1, here) && misses(&network, 2, one) && reaches(&network, 2, here));

@@ -273,7 +273,9 @@ async fn slots(State(shared): State<Arc<Shared>>) -> Response {
 
 /// Answers log entries, newest first. `pre` is the index before the oldest one, `next` the index after the newest one. 0 counts as missing.
 async fn entries(State(shared): State<Arc<Shared>>, Query(query): Params) -> Json<Value> {
-    let (pre, next, limit) = (number(&query, "pre"), number(&query, "next"), number(&query, "limit").clamp(1, PAGE as u64));
+    let pre = number(&query, "pre");
+    let next = number(&query, "next");
+    let limit = number(&query, "limit").clamp(1, PAGE as u64);
     let wanted = match (pre, next) {
         (0, 0) => 0..u64::MAX,
         (_, 0) => pre + 1..pre + limit + 1,

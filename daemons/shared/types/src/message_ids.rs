@@ -151,7 +151,9 @@ fn clock(last: i64, wall: i64, lead: i64) -> i64 {
 
 /// Returns the id that follows `last`, at a time in ms since [`EPOCH_MS`].
 fn after(last: MessageId, clock: i64) -> MessageId {
-    let (ms, turn, lane) = (last >> TIME_SHIFT, last >> TURN_SHIFT & (TURNS - 1), lane_of(last));
+    let ms = last >> TIME_SHIFT;
+    let turn = last >> TURN_SHIFT & (TURNS - 1);
+    let lane = lane_of(last);
     let at = |ms: i64, turn: i64| ms << TIME_SHIFT | turn << TURN_SHIFT | lane;
     // Turns of this lane. Other processes of the node use them only at very high rates.
     let first = (lane >> LANE_SHIFT & 1) * (TURNS / 2);

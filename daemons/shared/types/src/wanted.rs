@@ -41,7 +41,9 @@ impl<'a> Wanted<'a> {
 /// Parses `channel:type:sequence`. COMPAT: an invalid number counts as 0, and ids with a colon are not supported.
 fn one(part: &str) -> Option<((&str, u8), u32)> {
     let mut parts = part.split(':');
-    let (id, kind, seq) = (parts.next()?, parts.next()?, parts.next()?);
+    let id = parts.next()?;
+    let kind = parts.next()?;
+    let seq = parts.next()?;
     let seq: u64 = seq.parse().unwrap_or(0);
     parts.next().is_none().then(|| ((id, kind.parse().unwrap_or(0)), u32::try_from(seq).unwrap_or(u32::MAX)))
 }

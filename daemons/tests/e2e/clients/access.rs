@@ -107,7 +107,11 @@ async fn only_who_gets_the_messages_of_a_channel_reads_it() -> anyhow::Result<()
 async fn every_type_of_channel(node: &Node) -> anyhow::Result<()> {
     let (api, port) = (node.api().await?, format!("http://{}", node.address("clients").await?));
     let user = |uid| Asker::new(&api, &port, uid);
-    let (ann, eve, dan, rob, vic) = (user("ann").await?, user("eve").await?, user("dan").await?, user("rob").await?, user("vic").await?);
+    let ann = user("ann").await?;
+    let eve = user("eve").await?;
+    let dan = user("dan").await?;
+    let rob = user("rob").await?;
+    let vic = user("vic").await?;
     for kind in (2..=12).filter(|kind| *kind != ChannelType::AGENT.0) {
         // Some ids name a visitor, who gets the messages, too.
         let (id, names_vic) = match ChannelType(kind) {
@@ -188,13 +192,17 @@ async fn a_signed_token_is_enough_until_the_user_signs_out() -> anyhow::Result<(
 }
 
 async fn signed(node: &Node, secret: &str) -> anyhow::Result<()> {
-    let (api, port, tcp) = (node.api().await?, format!("http://{}", node.address("clients").await?), node.tcp().await?);
+    let api = node.api().await?;
+    let port = format!("http://{}", node.address("clients").await?);
+    let tcp = node.tcp().await?;
     let now = Duration::from_millis(unix_ms().unsigned_abs()).as_secs_f64();
     let issue = |secret: &str, lasts: f64| {
         let claims = json!({"sub": "ann", "flag": 0, "iat": now, "exp": now + lasts});
         wk_token::sign(&Key::new(HMAC_SHA256, secret.as_bytes()), &claims)
     };
-    let (token, late, foreign) = (issue(secret, 3600.0), issue(secret, -1.0), issue("another secret with 32 characters", 3600.0));
+    let token = issue(secret, 3600.0);
+    let late = issue(secret, -1.0);
+    let foreign = issue("another secret with 32 characters", 3600.0);
     let reason = async |token: &str| {
         let login = Login { token: token.to_owned(), ..Login::new("ann") };
         anyhow::Ok(Client::try_connect(tcp, &login).await?.connack.reason)

@@ -44,7 +44,9 @@ impl Appends {
     fn send(&mut self, mut prepare: impl FnMut(usize) -> Option<(Bytes, usize)>, out: &mut impl Out) -> u64 {
         let mut sent = 0;
         while !self.ready.is_empty() && self.requests.len() < APPENDS_IN_FLIGHT {
-            let (mut chans, mut batches, mut messages) = (Vec::new(), BytesMut::new(), 0);
+            let mut chans = Vec::new();
+            let mut batches = BytesMut::new();
+            let mut messages = 0;
             while batches.len() < APPEND_BYTES_MAX && messages < APPEND_MESSAGES_MAX && chans.len() < APPEND_CHANNELS_MAX {
                 let Some(index) = self.ready.pop_front() else { break };
                 let Some((frame, count)) = prepare(index) else { continue };
@@ -149,7 +151,9 @@ impl Channels {
             return;
         }
         let (floor, retried) = (append.floor, append.attempts > 1);
-        let (mut at, mut open, mut open_before) = (0_usize, 0_u32, 0_u32);
+        let mut at = 0_usize;
+        let mut open = 0_u32;
+        let mut open_before = 0_u32;
         for appending in append.entries {
             if appending.verdict != Verdict::Store {
                 self.finish(index, appending, now, out);
@@ -305,7 +309,9 @@ fn prepare(chan: &mut Chan, buckets: &mut Buckets, rules: &Rules) -> Option<(Byt
 /// Takes the next batch from a channel's queue, in order and up to the limits. Messages between them that need no append are included, so that
 /// all answers stay in order.
 fn gather(floor: u64, chan: &mut Chan, rules: &Rules) -> Append {
-    let (mut entries, mut messages, mut bytes) = (Vec::new(), 0, 0);
+    let mut entries = Vec::new();
+    let mut messages = 0;
+    let mut bytes = 0;
     while let Some(next) = chan.appending.front() {
         if next.verdict == Verdict::Store {
             let len = next.incoming.message.len();

@@ -326,7 +326,9 @@ impl Chan {
     /// Sets newly built receivers.
     pub fn put_tag(&mut self, tag: Arc<Tag>, now: Now) {
         self.tag = TagState::Ready(tag);
-        (self.tag_used_ms, self.tag_made_ms, self.tag_uses) = (now.mono_ms, now.mono_ms, 0);
+        self.tag_used_ms = now.mono_ms;
+        self.tag_made_ms = now.mono_ms;
+        self.tag_uses = 0;
     }
 
     /// Drops all cached facts and receivers, because rows or lists have changed.

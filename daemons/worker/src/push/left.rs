@@ -92,7 +92,9 @@ mod tests {
 
     #[test]
     fn users_who_stay_away_are_told_once() {
-        let (mut left, ann, ben) = (Left::default(), Arc::from("ann"), Arc::from("ben"));
+        let mut left = Left::default();
+        let ann = Arc::from("ann");
+        let ben = Arc::from("ben");
         let message = |id| (id, Bytes::from_static(b"hello"));
         left.add(&ann, [message(1), message(2)].into_iter());
         left.add(&ann, [message(2), message(3)].into_iter());

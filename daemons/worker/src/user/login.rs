@@ -173,7 +173,9 @@ mod tests {
 
     #[test]
     fn order_of_checks() {
-        let (rules, free, banned) = (rules(), Info::default(), Info { ban: true, ..Info::default() });
+        let rules = rules();
+        let free = Info::default();
+        let banned = Info { ban: true, ..Info::default() };
         let row = stored("t");
         let admit = |c: &Connect<'_>, device: Option<&Device>, info| admit(&rules, proof(&rules, c.uid), c, device, info, 0);
         assert_eq!(admit(&connect("u", "t"), Some(&row), free), Ok(DeviceLevel::MASTER));

@@ -20,7 +20,9 @@ pub struct Refused {
 impl Refused {
     /// Notes a refused login.
     pub fn note(&mut self, c: &Connect<'_>, reason: Reason, cause: Cause, now_ms: i64) {
-        let (flag, code, cause) = (u32::from(c.device_flag.0), u32::from(reason.0), i32::from(cause));
+        let flag = u32::from(c.device_flag.0);
+        let code = u32::from(reason.0);
+        let cause = i32::from(cause);
         let hash = hash_payload(c.uid.as_bytes());
         let is_same = |e: &RefusedLogin| e.uid == c.uid && (e.device_flag, e.reason, e.cause) == (flag, code, cause);
         if let Some((_, entry)) = self.hashes.iter().zip(&mut self.entries).find(|(known, entry)| **known == hash && is_same(entry)) {

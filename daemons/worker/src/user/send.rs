@@ -104,7 +104,9 @@ pub(crate) mod tests {
 
     #[test]
     fn opens_what_a_client_sealed_and_accepts_clear_on_request() {
-        let (keys, mut plain, mut wire) = (keys(), Vec::new(), Vec::new());
+        let keys = keys();
+        let mut plain = Vec::new();
+        let mut wire = Vec::new();
         keys.encrypt_payload(b"hello", &mut wire);
         let mut s = sample("u2", &wire);
         let key = keys.send_key(&view(&s));

@@ -108,7 +108,9 @@ impl State {
             let index = self.applied[group];
             let mut done =
                 pb::ChannelAppended { group: u32::try_from(group).unwrap(), index, timestamp: 1_700_000_000, ..Default::default() };
-            let (mut seqs, mut senders, mut names) = (Vec::new(), Vec::new(), Vec::new());
+            let mut seqs = Vec::new();
+            let mut senders = Vec::new();
+            let mut names = Vec::new();
             for (bytes, (conn, named)) in batch.messages().zip(batch.senders()) {
                 let bytes = bytes.unwrap();
                 let id = Message::decode(bytes).unwrap().message_id;
@@ -169,7 +171,9 @@ impl State {
                 Stored::encode_from_row(&mut records, *seq, &encode_row(1_700_000_000, bytes));
             }
             let channel = Some(pb::ChannelRef { id: key.0.clone(), r#type: key.1 });
-            let (count, senders, named) = (u32::try_from(seqs.len()).unwrap(), senders.clone(), names.clone());
+            let count = u32::try_from(seqs.len()).unwrap();
+            let senders = senders.clone();
+            let named = names.clone();
             pb::JournalEntry { index: *index, channel, count, records: records.freeze(), senders, named, ..Default::default() }
         });
         let upto = self.applied[usize::try_from(r.group).unwrap()];

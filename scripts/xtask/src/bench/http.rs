@@ -30,7 +30,9 @@ impl Http {
         let (address, body) = (&self.address, body.to_string());
         let head = format!("POST {path} HTTP/1.1\r\nHost: {address}\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());
         self.stream.get_mut().write_all(format!("{head}\r\n\r\n{body}").as_bytes())?;
-        let (status, mut length, mut is_chunked) = (self.line()?, 0, false);
+        let status = self.line()?;
+        let mut length = 0;
+        let mut is_chunked = false;
         loop {
             let line = self.line()?.to_ascii_lowercase();
             match line.split_once(':') {

@@ -93,7 +93,9 @@ impl Bench {
             }
         }
         for ((server, _, series), mut line) in servers.iter_mut().zip(lines) {
-            let (address, mut clients, mut held) = (server.tcp.clone(), Silent::default(), 0);
+            let address = server.tcp.clone();
+            let mut clients = Silent::default();
+            let mut held = 0;
             let logins = usize::try_from(ANSWERS)?;
             let ns = server.cpu_ns(|_| {
                 held = self.hold(&address, "tcp", usize::try_from(turn)? * logins, logins, &mut clients)?;

@@ -48,7 +48,9 @@ impl Bridge {
 impl Network {
     /// Connects container `number` to the bridge.
     pub(super) fn join(bridge: &Arc<Bridge>, number: u8) -> anyhow::Result<Self> {
-        let (switch, name, address) = (&bridge.name, format!("{}n{number}", bridge.name), bridge.address(number));
+        let switch = &bridge.name;
+        let name = format!("{}n{number}", bridge.name);
+        let address = bridge.address(number);
         let network = Self { name: name.clone(), address, _bridge: Arc::clone(bridge) };
         ip(&format!("netns add {name}"))?;
         ip(&format!("link add {name} type veth peer name eth0 netns {name}"))?;

@@ -133,7 +133,9 @@ fn the_node_of_a_container_finds_the_settings_in_its_own_file() {
 #[test]
 fn what_fails_leaves_nothing_and_the_next_try_works() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, cut, node) = (dir.path().join("node.tar"), dir.path().join("cut.tar"), dir.path().join("node"));
+    let file = dir.path().join("node.tar");
+    let cut = dir.path().join("cut.tar");
+    let node = dir.path().join("node");
     backup(&file, &["api/password", "plugins/robot", TABLE], MOMENT_MS, None);
     let text = fs::read(&file).unwrap();
     fs::write(&cut, &text[..text.len() - 3_000]).unwrap();

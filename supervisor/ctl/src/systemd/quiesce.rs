@@ -36,7 +36,9 @@ pub(crate) async fn run(runtime: Option<&Path>, env: &Env) -> Result<Exit, Failu
         })
         .await;
         let left = last.get();
-        let (unsettled, retries, hooks) = (left.unsettled, left.retry_entries, left.pending_webhooks);
+        let unsettled = left.unsettled;
+        let retries = left.retry_entries;
+        let hooks = left.pending_webhooks;
         writeln!(
             io::stdout(),
             "quiesced: lost {unsettled} · retry entries {retries} · pending webhooks {hooks} · connections {}",

@@ -64,7 +64,9 @@ impl Series {
 
     fn crash(&mut self, event: pb::Event, now: Instant) -> Option<pb::Event> {
         let looping = self.is_loop();
-        (self.crashes, self.crashed, self.state) = (self.crashes + 1, now, None);
+        self.crashes += 1;
+        self.crashed = now;
+        self.state = None;
         if !looping {
             self.told = now;
             return Some(event);

@@ -63,7 +63,9 @@ impl Journal {
             "auto" | "" | "off" => return Ok(None),
             path => path,
         };
-        let (socket, path, lost) = (UnixDatagram::unbound()?, PathBuf::from(path), counters.clone());
+        let socket = UnixDatagram::unbound()?;
+        let path = PathBuf::from(path);
+        let lost = counters.clone();
         // Send by path, so that it also works after a restart of the journal.
         let send = move |event: Arc<pb::Event>| {
             if socket.send_to(&entry(&event), &path).is_err() {

@@ -199,7 +199,9 @@ fn row_73_a_stop_that_takes_its_whole_time_goes_on_as_after_a_second_signal() {
     spec.daemons.values_mut().for_each(|s| s.term_deadline = patient);
     let mut world = World::of(spec);
     world.start();
-    let (cluster, api, push) = (at(Daemon::Cluster), at(Daemon::Api), at(Daemon::Worker(Pool::Push)));
+    let cluster = at(Daemon::Cluster);
+    let api = at(Daemon::Api);
+    let push = at(Daemon::Worker(Pool::Push));
     world.deaf.extend([cluster, api, push]);
     world.busy.push(cluster);
     world.begin(Kind::Stop, &[], Flags::default()).unwrap();
@@ -236,7 +238,9 @@ fn row_11_a_daemon_that_says_it_cannot_take_work_is_shown_and_left_alone() {
 fn row_76_a_degraded_daemon_names_who_is_away_and_the_chain_follows() {
     let mut world = World::new();
     world.start();
-    let (api, gateway, cluster) = (at(Daemon::Api), at(Daemon::Gateway), at(Daemon::Cluster));
+    let api = at(Daemon::Api);
+    let gateway = at(Daemon::Gateway);
+    let cluster = at(Daemon::Cluster);
     let why = |world: &World, name| world.table.view(world.now, name).unwrap().why;
     world.fact(api, Fact::Serving(false));
     assert_eq!(why(&world, api), "says it cannot take work");

@@ -17,7 +17,9 @@ fn with_cascade_those_that_need_it_go_first_and_come_back_behind_it() {
     let mut world = World::new();
     world.start();
     restart(&mut world, &["worker.channel"], Flags { cascade: true, ..Flags::default() }).unwrap();
-    let (channel, push, plugins) = (at(CHANNEL), at(Daemon::Worker(Pool::Push)), at(Daemon::PluginHost));
+    let channel = at(CHANNEL);
+    let push = at(Daemon::Worker(Pool::Push));
+    let plugins = at(Daemon::PluginHost);
     assert_eq!(world.stopped, [plugins, push, channel]);
     assert_eq!(world.activated, [channel, push, plugins]);
     assert_eq!((world.last().code(), world.table.overall()), (0, Overall::Ready));

@@ -115,7 +115,9 @@ fn message(seq: u32) -> What {
 }
 
 async fn operators(letters: Vec<cluster::DeadLetter>) -> (EndpointService, Arc<Backend>, Arc<Shelf>) {
-    let (backend, shelf, operators) = (Arc::<Backend>::default(), Arc::<Shelf>::default(), EndpointService::default());
+    let backend = Arc::<Backend>::default();
+    let shelf = Arc::<Shelf>::default();
+    let operators = EndpointService::default();
     assert_eq!(operators.list(Request::new(pb::ListRequest {})).await.unwrap_err().code(), tonic::Code::Unavailable);
     shelf.put(letters).await.unwrap();
     operators.ready(backend.clone(), shelf.clone());

@@ -138,7 +138,9 @@ mod tests {
             stream_no: "",
             payload: b"hi",
         };
-        let (conn, device, channel_type) = (ConnId(1), Device::default(), ChannelType::PERSON);
+        let conn = ConnId(1);
+        let device = Device::default();
+        let channel_type = ChannelType::PERSON;
         let ask = Ask { number: 1, until_ms: 2, conn, device, channel_type, channel_id: "ben", message };
         let expected = r#"[{"header":{"no_persist":0,"red_dot":1,"sync_once":0},"setting":0,"message_id":7,"message_idstr":"7","client_msg_no":"n1","message_seq":0,"from_uid":"ann","channel_id":"ben","channel_type":1,"expire":0,"timestamp":1700000000,"payload":"aGk="}]"#;
         assert_eq!(body(&[ask], 1_700_000_000), expected);

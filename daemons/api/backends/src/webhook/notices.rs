@@ -73,7 +73,9 @@ impl Notices {
         // A count is needed only if several endpoints share the notice.
         let others = (queues.len() > 1).then(|| Arc::new(AtomicUsize::new(queues.len())));
         for queue in queues.iter() {
-            let (settled_by, position, others) = (peer.clone(), item.position, others.clone());
+            let settled_by = peer.clone();
+            let position = item.position;
+            let others = others.clone();
             let settle = Box::new(move || {
                 if others.is_none_or(|left| left.fetch_sub(1, Ordering::AcqRel) == 1) {
                     settled_by.settle(position);

@@ -54,7 +54,9 @@ impl Consumer for Notify {
         let lane = if self.endpoint.settings.agent_url.is_some() && kind == ChannelType::AGENT { AGENTS } else { ALL };
         let message = |stored: &Stored<'_>| {
             let body = serde_json::to_vec(&MessageResp::new(&channel.id, kind, stored)).ok()?.into();
-            let (seq, id, timestamp_s) = (stored.message_seq, stored.message.message_id, stored.timestamp_s);
+            let seq = stored.message_seq;
+            let id = stored.message.message_id;
+            let timestamp_s = stored.timestamp_s;
             Some(Message { channel: Arc::clone(&channel), seq, id, timestamp_s, lane, body })
         };
         Some(Stored::read_all(&entry.records).ok()?.iter().filter_map(message).collect())

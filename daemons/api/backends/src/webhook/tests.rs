@@ -208,7 +208,9 @@ impl Journal for Positions {
 
 #[tokio::test]
 async fn nothing_is_kept_for_a_default_endpoint_that_is_gone() {
-    let (journal, tasks, stop) = (Arc::new(Positions::default()), TaskTracker::new(), CancellationToken::new());
+    let journal = Arc::new(Positions::default());
+    let tasks = TaskTracker::new();
+    let stop = CancellationToken::new();
     let registry = wk_telemetry::Metrics::new();
     let parts = Parts {
         cluster: ClusterData::connect(TableWatch::from_channel(watch::channel(Arc::new(Table::default())).1)),

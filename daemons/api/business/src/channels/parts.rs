@@ -49,7 +49,9 @@ impl Target<'_> {
         members: &[String],
     ) -> Result<HashSet<String>, NodeError> {
         let since_ms = unix_ms().saturating_sub(i64::try_from(LONG_LIST_AGAIN.as_millis()).unwrap_or(0));
-        let (mut stored, mut others, mut after) = (HashSet::new(), false, String::new());
+        let mut stored = HashSet::new();
+        let mut others = false;
+        let mut after = String::new();
         loop {
             let request = pb::ScanRequest { list: Some(self.list(list)), after, limit: SCAN_PAGE_MEMBERS };
             let page = node.scan(request).await?;

@@ -31,7 +31,9 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let (user, channel, group) = (0..USERS.len(), 0..6_usize, 0..3_usize);
+    let user = 0..USERS.len();
+    let channel = 0..6_usize;
+    let group = 0..3_usize;
     prop_oneof![
         6 => (user.clone(), channel.clone(), any::<bool>()).prop_map(|(u, c, command)| Step::Send(u, c, command)),
         2 => (user.clone(), group.clone()).prop_map(|(u, c)| Step::Join(u, c)),

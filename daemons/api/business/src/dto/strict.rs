@@ -60,7 +60,10 @@ pub enum StrictError {
 pub fn read<T: Decode + Fields>(body: &[u8]) -> Result<T, StrictError> {
     let shape = StrictError::Shape(T::FIELDS.first().map_or("", |(name, _)| name));
     let (Node::Object(members), []) = scan_first(body)? else { return Err(shape) };
-    let (mut request, mut given, mut odd, mut lost) = (T::default(), Vec::new(), None, None);
+    let mut request = T::default();
+    let mut given = Vec::new();
+    let mut odd = None;
+    let mut lost = None;
     let (mut has_entries, mut is_bounded) = (false, false);
     for (key, value) in members {
         let Some((name, is_list)) = T::FIELDS.iter().find(|(name, _)| name.eq_ignore_ascii_case(&key)) else {

@@ -131,7 +131,9 @@ fn fields(client_msg_no: &str, mut events: pb::Events, snapshots: bool, texts: b
             continue;
         }
         let status = key.status();
-        let (seq, end_reason, error) = (key.seq, u8::try_from(key.end_reason).unwrap_or(u8::MAX), key.error.clone());
+        let seq = key.seq;
+        let end_reason = u8::try_from(key.end_reason).unwrap_or(u8::MAX);
+        let error = key.error.clone();
         let name = key.key.clone();
         let snapshot = snapshot(key);
         if name == "main" {
@@ -234,7 +236,9 @@ async fn is_text_replaced(node: &dyn Node, channel: &ChannelKey, client_msg_no: 
 
 /// Finds the channel of a stream. Without a sender, the id is already an internal one, or the sender is looked up by the client number.
 async fn channel_of(node: &dyn Node, request: &EventSync) -> Result<ChannelKey, NodeError> {
-    let (kind, id, from_uid) = (ChannelType(request.channel_type), &request.channel_id, request.from_uid.trim());
+    let kind = ChannelType(request.channel_type);
+    let id = &request.channel_id;
+    let from_uid = request.from_uid.trim();
     let is_pair = matches!(kind, ChannelType::PERSON | ChannelType::AGENT);
     if is_pair && from_uid.is_empty() && !id.contains('@') {
         let stream = stream_of(node, request.client_msg_no.trim()).await?;
@@ -246,8 +250,12 @@ async fn channel_of(node: &dyn Node, request: &EventSync) -> Result<ChannelKey, 
 
 fn event(key: pb::EventKey) -> SyncedEvent {
     let status = key.status();
-    let (msg_event_seq, event_id, occurred_at) = (key.seq, key.event_id.clone(), key.occurred_at_ms);
-    let (event_key, event_type, visibility) = (key.key.clone(), key.event_type.clone(), key.visibility.clone());
+    let msg_event_seq = key.seq;
+    let event_id = key.event_id.clone();
+    let occurred_at = key.occurred_at_ms;
+    let event_key = key.key.clone();
+    let event_type = key.event_type.clone();
+    let visibility = key.visibility.clone();
     let mut end = serde_json::json!({ "status": status.name(), "end_reason": key.end_reason });
     if !key.error.is_empty() {
         end["error"] = key.error.clone().into();

@@ -69,7 +69,9 @@ mod tests {
     #[tokio::test]
     async fn an_answer_finds_who_waits_for_it() {
         let answers = Answers::default();
-        let (one, two, three) = (answers.expect(1), answers.expect(2), answers.expect(3));
+        let one = answers.expect(1);
+        let two = answers.expect(2);
+        let three = answers.expect(3);
         let answer = |message_id| {
             let ack = Sendack { message_id, stored_id: 7, message_seq: 3, reason: Reason::SUCCESS };
             ApiSendack { ack, code: None }

@@ -88,7 +88,10 @@ impl Trouble {
     fn come_back(&mut self, now_ms: i64) {
         let closed = std::mem::take(&mut self.closed);
         self.told.retain(|name| !closed.contains(name));
-        (self.found.since_ms, self.since_ms, self.over, self.returns) = (0, now_ms, false, self.returns + 1);
+        self.found.since_ms = 0;
+        self.since_ms = now_ms;
+        self.over = false;
+        self.returns += 1;
     }
 }
 

@@ -29,7 +29,9 @@ impl alerts_server::Alerts for Alerts {
     async fn list(&self, _: Request<pb::ListAlertsRequest>) -> Result<Response<pb::ListAlertsReply>, Status> {
         let receiver = |receiver: &Receiver| {
             let (settings, state) = (&receiver.settings, receiver.state.lock().clone());
-            let (name, kind, told_ms) = (settings.name.clone(), settings.takes().name().to_owned(), state.told_ms.unsigned_abs());
+            let name = settings.name.clone();
+            let kind = settings.takes().name().to_owned();
+            let told_ms = state.told_ms.unsigned_abs();
             pb::AlertReceiver { name, kind, told_ms, error: state.error }
         };
         Ok(Response::new(pb::ListAlertsReply { receivers: self.0.receivers.iter().map(receiver).collect() }))

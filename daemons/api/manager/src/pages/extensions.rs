@@ -149,7 +149,9 @@ async fn show(State(pages): State<Pages>, v: Visit) -> Response {
 
 /// Describes the hook before sending and the datasource, if they are configured.
 fn questions(pages: &Pages, v: &Visit) -> Vec<Question> {
-    let (config, metrics, t) = (&pages.config, &pages.metrics, v.t);
+    let config = &pages.config;
+    let metrics = &pages.metrics;
+    let t = v.t;
     let hook = &config.before_send;
     let works = |last: &LastAnswer| match last.why() {
         Some(why) => Shown { class: "warn", text: t.question_misread(why) },

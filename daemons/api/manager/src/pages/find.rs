@@ -77,7 +77,10 @@ pub(super) fn routes() -> Router<Pages> {
 
 async fn show(State(pages): State<Pages>, visit: Visit) -> Response {
     let (t, asked) = (visit.t, visit.asked("q"));
-    let (mut hits, mut more, mut not_all, mut within) = (Vec::new(), false, false, false);
+    let mut hits = Vec::new();
+    let mut more = false;
+    let mut not_all = false;
+    let mut within = false;
     if !asked.is_empty() {
         let (users, channels) = join!(users::beginning(&*pages.monitor, &asked, "", ENTRIES), channels(&*pages.monitor, &asked));
         let table = pages.table.get();

@@ -143,7 +143,9 @@ async fn show(State(pages): State<Pages>, v: Visit) -> Response {
 
 /// Reads changes from the ledger and `wkctl` orders, newest first.
 async fn read(pages: &Pages, v: &Visit, place: PageStart, most: usize) -> Vec<Entry> {
-    let (ledger, t, text) = (pages.sign_in.ledger.clone(), v.t, v.asked("q").to_lowercase());
+    let ledger = pages.sign_in.ledger.clone();
+    let t = v.t;
+    let text = v.asked("q").to_lowercase();
     let seen = pages.seen.look(pages, v).await;
     let (before_ms, all) = (place.ms.saturating_add(1), most.saturating_add(place.shown));
     let orders =

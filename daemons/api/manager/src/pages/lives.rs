@@ -78,7 +78,9 @@ mod tests {
     use super::*;
 
     fn event(wall_ms: i64, (from, to): (&str, &str), cause: &str) -> Event {
-        let (from, to, cause) = (from.into(), to.into(), cause.into());
+        let from = from.into();
+        let to = to.into();
+        let cause = cause.into();
         Event { wall_ms, kind: "state".into(), instance: "api@0".into(), from, to, cause, ..Event::default() }
     }
 

@@ -254,7 +254,9 @@ fn reason(of: &RefusedMessage) -> Reason {
 
 /// Returns sender and channel of a refused message.
 fn parties(t: Lang, of: &RefusedMessage) -> Vec<(&'static str, String, String)> {
-    let (uid, channel, kind) = (&of.from_uid, &of.channel_id, of.channel_type.to_string());
+    let uid = &of.from_uid;
+    let channel = &of.channel_id;
+    let kind = of.channel_type.to_string();
     vec![
         (t.message_channel(), names::shown(channel), path(&["channels", &kind, channel])),
         (t.message_sender(), names::shown(uid), path(&["users", uid])),

@@ -109,7 +109,9 @@ struct SettingsPage<'a> {
 
 async fn show(State(pages): State<Pages>, v: Visit) -> Response {
     let supervisor = || pages.control.of(&v.operator);
-    let (mut one, mut two, mut three) = (supervisor(), supervisor(), supervisor());
+    let mut one = supervisor();
+    let mut two = supervisor();
+    let mut three = supervisor();
     let t = v.t;
     let (settings, status, dry_run) = tokio::join!(
         known(t, one.settings(pb::SettingsRequest {})),
@@ -160,7 +162,9 @@ async fn log(State(pages): State<Pages>, order: Order) -> Response {
     if let Some(no) = order.refuse(NODE) {
         return no;
     }
-    let (t, level, name) = (order.visit.t, order.field("level").to_owned(), order.field("name").to_owned());
+    let t = order.visit.t;
+    let level = order.field("level").to_owned();
+    let name = order.field("name").to_owned();
     let action = Action::SetLogLevel { level: (&*level).into(), process: (&*name).into() };
     let names = if name.is_empty() { Vec::new() } else { vec![name] };
     let request = pb::LogLevelRequest { names, level, for_ms: LEVEL_FOR_MS };

@@ -152,7 +152,9 @@ where
         let mut said = form_urlencoded::parse(said.as_bytes()).into_owned();
         let (said, next) =
             (said.next().map(|(text, _)| text).unwrap_or_default(), said.next().filter(|(_, href)| href.starts_with("/web/")));
-        let (t, form, node) = (look.t, sign_in.form(&session), pages.config.node.0);
+        let t = look.t;
+        let form = sign_in.form(&session);
+        let node = pages.config.node.0;
         let at = parts.extensions.get().map_or(node, |Through(at)| at.0);
         Ok(Self { look, t, operator, form, said, next, node, at, ledger: sign_in.ledger.clone(), mark, parts: asked, known })
     }

@@ -235,7 +235,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let ledger = Ledger::of(dir.path(), in_english);
         let change = |result: &str| {
-            let (who, path, body) = (BACKEND.to_owned(), "/channel/delete".to_owned(), Noted::default());
+            let who = BACKEND.to_owned();
+            let path = "/channel/delete".to_owned();
+            let body = Noted::default();
             body.take(&Bytes::from_static(br#"{"channel_id":"g1"}"#));
             Change { ledger: ledger.clone(), who, path, body, result: result.to_owned() }
         };

@@ -27,7 +27,9 @@ pub(crate) struct Old<'a> {
 /// # Errors
 /// The first problem that was found.
 pub(crate) fn check_import<'a>(import: &Import<'a>) -> Result<Vec<Old<'a>>, Refusal> {
-    let (mut messages, mut last, mut r) = (Vec::new(), import.after_seq, Reader::new(import.records));
+    let mut messages = Vec::new();
+    let mut last = import.after_seq;
+    let mut r = Reader::new(import.records);
     while !r.is_empty() {
         let (seq, row) = Stored::read_row(&mut r).map_err(|_| Refusal::rejected("messages are broken"))?;
         if seq <= last || seq > MESSAGE_SEQ_MAX {
@@ -93,7 +95,9 @@ impl Store<'_> {
         } else {
             self.skip(bucket, row, old.seq);
         }
-        (row.last_seq, row.last_message_id, row.last_ms) = (old.seq, message.message_id, i64::from(old.second) * 1000);
+        row.last_seq = old.seq;
+        row.last_message_id = message.message_id;
+        row.last_ms = i64::from(old.second) * 1000;
         self.batch.put(Cf::Msg, keys::msg(bucket, ChannelNumber(row.number), old.seq), old.row);
         self.put_index(bucket, row, message, bytes, client_no(&old.message));
         self.put_sender(bucket, row, message.from_uid);

@@ -56,7 +56,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
     fn no_id_comes_twice(events in events()) {
-        let (mut lanes, mut now_ms, mut life) = (fresh(), NOW, 3);
+        let mut lanes = fresh();
+        let mut now_ms = NOW;
+        let mut life = 3;
         let mut processes: [(Incarnation, IdMaker); 3] = std::array::from_fn(|n| (n as u64 + 1, IdMaker::default()));
         let mut seen = HashSet::new();
         for event in events {

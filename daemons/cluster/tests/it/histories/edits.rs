@@ -162,7 +162,9 @@ impl History<'_> {
     }
 
     fn edit(&mut self, channel: usize, seq: u64, behind: u32, request: u8) {
-        let (id, now_ms, log) = (self.id(channel), self.now_ms, &mut self.logs[channel]);
+        let id = self.id(channel);
+        let now_ms = self.now_ms;
+        let log = &mut self.logs[channel];
         let (sent, payload) = match log.messages.get(&seq) {
             Some(known) => (known.sent.clone(), vec![request, u8::try_from(seq).expect("small")]),
             None => (Text::new(1, "u", "", b"gone"), vec![request]),

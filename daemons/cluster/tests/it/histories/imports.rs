@@ -254,7 +254,9 @@ impl History<'_> {
             }
             Event::Lose(messages) => {
                 self.step(&Event::Apply(Vec::new()))?;
-                let (saved, logs, sent) = (self.world.backup(), self.logs.clone(), self.sent.clone());
+                let saved = self.world.backup();
+                let logs = self.logs.clone();
+                let sent = self.sent.clone();
                 messages.iter().for_each(|(channel, user)| self.append(self.message(*channel, *user), None));
                 self.step(&Event::Apply(Vec::new()))?;
                 let known = std::mem::replace(&mut self.logs, logs).map(|log| log.last.0);

@@ -172,7 +172,9 @@ impl History<'_> {
         let stored = self.stored(stream);
         let known = if self.fault == Some(Fault::AbsorbedTwice) { 0 } else { absorbed(&stored) };
         let of = &mut self.streams[stream];
-        (of.texts, of.stored, of.saving) = (stored_texts(&stored), stored, None);
+        of.texts = stored_texts(&stored);
+        of.stored = stored;
+        of.saving = None;
         for event in &of.events[known.max(of.settled)..] {
             add(&mut of.texts, event);
         }
@@ -205,7 +207,9 @@ impl History<'_> {
             return self.load(stream);
         }
         let of = &mut self.streams[stream];
-        (of.settled, of.stored, of.saving) = (absorbed(&stored), stored, None);
+        of.settled = absorbed(&stored);
+        of.stored = stored;
+        of.saving = None;
     }
 
     fn step(&mut self, step: &Step) -> Result<(), TestCaseError> {

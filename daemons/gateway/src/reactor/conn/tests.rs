@@ -208,7 +208,11 @@ proptest! {
             (0..120).for_each(|_| conn.recv(b"", cx));
             Ok(())
         });
-        let (mut sent, mut pings, mut acks, mut answered, mut waiting) = (0u32, 0usize, 0usize, 0usize, Vec::new());
+        let mut sent = 0u32;
+        let mut pings = 0usize;
+        let mut acks = 0usize;
+        let mut answered = 0usize;
+        let mut waiting = Vec::new();
         let (mut opened, all) = (false, acts.into_iter().chain([Act::Open]));
         for act in all {
             waiting.extend(frame_of(&act, sent));

@@ -299,7 +299,10 @@ proptest! {
         thread_local!(static WORLD: World = World::new());
         WORLD.with(|world| {
             let version = if tls13 { &rustls::version::TLS13 } else { &rustls::version::TLS12 };
-            let (mut client, mut server, mut shared, mut seen) = (world.client(version), world.server(), Vec::new(), 0);
+            let mut client = world.client(version);
+            let mut server = world.server();
+            let mut shared = Vec::new();
+            let mut seen = 0;
             let mut heard = Vec::new();
             client.writer().write_all(&[b'x'; 1000]).unwrap();
             for _ in 0..8 {

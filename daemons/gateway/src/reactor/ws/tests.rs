@@ -32,7 +32,9 @@ enum Seen {
 /// Decodes the chunks, and collects the pieces.
 fn run<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> Result<Vec<Seen>, WsError> {
     let mut decoder = Decoder::default();
-    let (mut seen, mut message, mut out) = (Vec::new(), Vec::new(), Vec::new());
+    let mut seen = Vec::new();
+    let mut message = Vec::new();
+    let mut out = Vec::new();
     for chunk in chunks {
         let mut input = chunk;
         loop {

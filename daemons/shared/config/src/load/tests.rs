@@ -160,7 +160,9 @@ fn the_port_for_clients_needs_tokens() {
     assert_eq!(refused("clients: {deny: [/message/send]}"), ["clients.deny"]);
     let load = |more: &str| yaml(&format!("tokenAuthOn: true\ntls: {{certFile: /c}}\nclients: {{{more}}}")).unwrap();
     let is_told = |loaded: &Loaded| loaded.warnings.iter().any(|warning| warning.contains("reach clients.addr without TLS"));
-    let (open, sealed, local) = (load("addr: 0.0.0.0:5400"), load("addr: 0.0.0.0:5400, tls: true"), load("addr: 127.0.0.1:5400"));
+    let open = load("addr: 0.0.0.0:5400");
+    let sealed = load("addr: 0.0.0.0:5400, tls: true");
+    let local = load("addr: 127.0.0.1:5400");
     assert_eq!([is_told(&open), is_told(&sealed), is_told(&local)], [true, false, false]);
     assert_eq!((open.config.tls_listeners().len(), sealed.config.tls_listeners().len()), (0, 1));
 }

@@ -40,7 +40,9 @@ mod tests {
     #[test]
     fn zero_is_a_value_and_empty_is_not() {
         let set = |value: &mut dyn Value, text: &str| value.set(&Raw::Text(text.into()));
-        let (mut number, mut share, mut time) = (Exact(3u16), Exact(0.2), Exact(Duration::from_secs(1)));
+        let mut number = Exact(3u16);
+        let mut share = Exact(0.2);
+        let mut time = Exact(Duration::from_secs(1));
         assert_eq!((set(&mut number, ""), number.0), (Ok(false), 3));
         assert_eq!((set(&mut number, "0"), number.0), (Ok(true), 0));
         assert_eq!((set(&mut share, "0"), share.0), (Ok(true), 0.0));

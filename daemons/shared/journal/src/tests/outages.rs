@@ -37,7 +37,9 @@ struct Backend {
 
 impl Backend {
     fn new(deadly: Option<u8>) -> Arc<Self> {
-        let (mood, taken, apart) = (Mutex::new(Mood::Works), Mutex::default(), Mutex::default());
+        let mood = Mutex::new(Mood::Works);
+        let taken = Mutex::default();
+        let apart = Mutex::default();
         Arc::new(Self { mood, requests: AtomicUsize::new(0), deadly, taken, apart })
     }
 

@@ -66,7 +66,9 @@ impl Home {
         let mut next = || lines.next().unwrap_or_default().to_owned();
         let clients = Addresses { tcp: next(), ws: next(), wss: next(), tls: next(), intranet_tcp: next() };
         let mut number = || next().parse().unwrap_or(0);
-        let (turn, until_ms, losses) = (number(), number(), u32::try_from(number()).unwrap_or(0));
+        let turn = number();
+        let until_ms = number();
+        let losses = u32::try_from(number()).unwrap_or(0);
         // UNTIL 0.4: a cluster daemon of an earlier release does not write this field.
         Some(Self { node, turn, until_ms, clients, losses, delivers: next() != "0" })
     }

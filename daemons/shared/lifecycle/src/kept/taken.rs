@@ -69,7 +69,9 @@ impl Taken {
 
     /// Cancel-safe: a part is written completely or not at all.
     async fn follow(mut self, mut table: TableWatch) -> Infallible {
-        let (mut pause, trouble, daemon) = (Backoff::default(), RateLimited::every(TROUBLE_EVERY), self.kept.daemon);
+        let mut pause = Backoff::default();
+        let trouble = RateLimited::every(TROUBLE_EVERY);
+        let daemon = self.kept.daemon;
         // Nodes with a copy see the daemons of the home node in their table.
         let serves = move |table: &Table| {
             let found = table.everywhere(daemon).find(|(place, row)| !place.is_here() && row.dialable());

@@ -116,7 +116,9 @@ impl<'a> Body<'a> for LongSendack<'a> {
 
     fn read(r: &mut Reader<'a>, _field: &'static str) -> Result<Self, DecodeError> {
         let conn = ConnId(r.u64("conn")?);
-        let (message_id, stored_id, message_seq) = (r.i64("message_id")?, r.i64("stored_id")?, r.u64("message_seq")?);
+        let message_id = r.i64("message_id")?;
+        let stored_id = r.i64("stored_id")?;
+        let message_seq = r.u64("message_seq")?;
         r.u32("client_seq")?;
         let ack = Sendack { message_id, stored_id, message_seq, reason: Reason(r.u8("reason")?) };
         r.u8("flags")?;

@@ -33,7 +33,9 @@ impl Ring {
     pub(super) fn count_deaths(&mut self, handling: Option<Position>) -> Option<PoisonedItem> {
         // The receiver may have had every item that was sent: it can die of an item before it confirms it.
         let sent = self.received.max(self.next.saturating_sub(1)).min(self.end().saturating_sub(1));
-        let (mut held, mut worst, mut last) = (0_usize, 0, 0);
+        let mut held = 0_usize;
+        let mut worst = 0;
+        let mut last = 0;
         for position in self.base..=sent {
             let Some(entry) = self.entry(position).filter(|e| !e.done) else { continue };
             entry.deaths = entry.deaths.saturating_add(1);
@@ -58,7 +60,9 @@ impl Ring {
     /// Removes an item that is not done.
     fn poison(&mut self, position: Position) -> Option<PoisonedItem> {
         let entry = self.entry(position).filter(|e| !e.done)?;
-        let (kind, bucket, body) = (entry.kind, entry.bucket, entry.body.clone());
+        let kind = entry.kind;
+        let bucket = entry.bucket;
+        let body = entry.body.clone();
         let then = std::mem::replace(&mut entry.then, Then::Silence);
         self.finish(position);
         Some(PoisonedItem { kind, bucket, body, then })

@@ -141,7 +141,9 @@ fn a_culprit_that_nobody_names_is_isolated() {
     for n in 0..all {
         push(&mut ring, n, Keep::UntilSettled);
     }
-    let (mut deaths, mut settled, mut refused) = (0, Vec::new(), Vec::new());
+    let mut deaths = 0;
+    let mut settled = Vec::new();
+    let mut refused = Vec::new();
     for _ in 0..1000 {
         let Some(batch) = ring.next_batch() else { break };
         let items = inbox.on_batch(batch.first, &batch.items, batch.ask).expect("own bytes");

@@ -48,7 +48,9 @@ mod tests {
     /// Simulates a gateway that gets `before` items at once and `new` ones in each tick, and receives `received` in each tick. Returns the times of
     /// the reports.
     fn reported(before: usize, new: usize, received: u64) -> Vec<u64> {
-        let (mut ring, mut behind, mut reported) = (Ring::default(), Behind::default(), Vec::new());
+        let mut ring = Ring::default();
+        let mut behind = Behind::default();
+        let mut reported = Vec::new();
         let push = |ring: &mut Ring, count| {
             for _ in 0..count {
                 let body = Bytes::from_static(b"text");

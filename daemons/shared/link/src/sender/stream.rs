@@ -149,7 +149,9 @@ async fn run_stream(shared: &Arc<Shared>, link: &Link, row: &Row, behind: &mut B
 /// Reports a process that makes no progress, or a slow network to another node. The supervisor of that node checks its own processes, but it cannot
 /// see the network. The report is sent by a separate task, so that a daemon that does not answer cannot block the link.
 fn complain(shared: &Shared, link: &Link, incarnation: Incarnation, time: Duration) -> JoinHandle<()> {
-    let (table, name, place) = (shared.table.clone(), shared.name(link), link.place);
+    let table = shared.table.clone();
+    let name = shared.name(link);
+    let place = link.place;
     shared.tasks.spawn(async move {
         match place.is_here() {
             true => table.report_stall(name, incarnation, time).await,

@@ -114,8 +114,9 @@ impl World {
 
     fn tell_state(&mut self, id: u16) {
         let Some(node) = self.nodes.get(&id) else { return };
-        let (said, agreed, copy) =
-            (Said { table: node.table(id), serves: node.serves, losses: node.losses }, node.agreed.clone(), node.copy);
+        let said = Said { table: node.table(id), serves: node.serves, losses: node.losses };
+        let agreed = node.agreed.clone();
+        let copy = node.copy;
         for other in self.others(id) {
             let (said, agreed) = (said.clone(), agreed.clone());
             let hear = move |w: &mut Self| {

@@ -268,7 +268,9 @@ impl Channel {
         let Some(owned) = self.buckets.get_mut(&bucket) else { return };
         match write {
             Write::TakeOver => {
-                (owned.is_open, owned.since, owned.todo) = (true, index, journal.into_iter().collect());
+                owned.is_open = true;
+                owned.since = index;
+                owned.todo = journal.into_iter().collect();
                 owned.cursor = owned.todo.first_key_value().map_or(index, |(first, _)| *first);
             }
             Write::Cursor(cursor) => owned.saved = owned.saved.max(cursor),

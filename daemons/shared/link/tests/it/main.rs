@@ -162,7 +162,10 @@ impl Sender {
         let config = LinkSetConfig { window, ..LinkSetConfig::new(RECEIVER, me, 99) };
         let dir = tempfile::tempdir().expect("temporary folder");
         let file = dir.path().join(format!("quarantine/{me}.jsonl"));
-        let (d, p, t, t2) = (Arc::clone(&done), Arc::clone(&poisoned), Arc::clone(&told), Arc::clone(&told));
+        let d = Arc::clone(&done);
+        let p = Arc::clone(&poisoned);
+        let t = Arc::clone(&told);
+        let t2 = Arc::clone(&told);
         let links = LinkSet::go_on(
             left,
             config,

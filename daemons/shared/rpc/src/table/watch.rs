@@ -125,7 +125,10 @@ fn start(node_sock: PathBuf, instance: &str, (incarnation, began_in): (Incarnati
         table: table.clone(),
     };
     let here = {
-        let (path, name, feed, epochs) = (node_sock.clone(), instance.to_owned(), Arc::clone(&feed), Arc::clone(&epochs));
+        let path = node_sock.clone();
+        let name = instance.to_owned();
+        let feed = Arc::clone(&feed);
+        let epochs = Arc::clone(&epochs);
         async move {
             let heard = |event| match event {
                 // The new connection may lead to another supervisor, which has no reports yet.

@@ -48,7 +48,9 @@ async fn a_call_without_a_cluster_was_not_sent() {
 #[tokio::test]
 async fn a_new_incarnation_ends_open_calls_and_serves_the_next() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, old, new) = (dir.path().join("node.sock"), dir.path().join("c1.sock"), dir.path().join("c2.sock"));
+    let node = dir.path().join("node.sock");
+    let old = dir.path().join("c1.sock");
+    let new = dir.path().join("c2.sock");
     let mut first = ClusterServer::start(&old);
     let table_server = TableServer::start(&node, sample(1, &old));
     let cluster = ClusterData::connect(table::watch(&node, "test", 1));
@@ -69,7 +71,9 @@ async fn a_new_incarnation_ends_open_calls_and_serves_the_next() {
 #[tokio::test]
 async fn a_read_is_asked_again_in_the_next_life() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, old, new) = (dir.path().join("node.sock"), dir.path().join("c1.sock"), dir.path().join("c2.sock"));
+    let node = dir.path().join("node.sock");
+    let old = dir.path().join("c1.sock");
+    let new = dir.path().join("c2.sock");
     let first = ClusterServer::start(&old);
     let table_server = TableServer::start(&node, sample(1, &old));
     let cluster = ClusterData::connect(table::watch(&node, "test", 1));

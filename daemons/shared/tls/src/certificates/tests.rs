@@ -22,7 +22,10 @@ fn pair(dir: &Path, key: &str, days: [u64; 2]) -> Result<Arc<Pair>, PairError> {
 fn the_better_one_is_used() {
     let dir = tempfile::tempdir().unwrap();
     let new = |days| pair(dir.path(), KEYS[0], days).unwrap();
-    let (old, next, ended, early) = (new([1, 91]), new([60, 150]), new([1, 30]), new([80, 170]));
+    let old = new([1, 91]);
+    let next = new([60, 150]);
+    let ended = new([1, 30]);
+    let early = new([80, 170]);
     let refused = || Err(PairError::Damaged("chain.pem".into()));
     let now_s = 70 * DAY_S;
     // Certificate in use, certificate that was read, expected choice, whether clients are served, and a word of the notice.
@@ -58,7 +61,9 @@ async fn a_renewal_is_followed_through_links_and_half_of_it_is_not_used() {
         pair(&folder, key, [1, 91]).unwrap();
         folder
     };
-    let (old, new, live) = (folder("1", KEYS[0]), folder("2", KEYS[1]), dir.path().join("live"));
+    let old = folder("1", KEYS[0]);
+    let new = folder("2", KEYS[1]);
+    let live = dir.path().join("live");
     fs::create_dir(&live).unwrap();
     let link = |folder: &Path, name: &str| {
         symlink(folder.join(name), live.join("next")).unwrap();

@@ -35,7 +35,9 @@ fn layout_is_that_of_the_original() {
 #[test]
 fn ids_of_gateway_and_api_name_their_millisecond_and_differ_as_doubles() {
     for now in TIMES {
-        let (gateway, api, mut doubles) = (maker(now, 5_000, 0), maker(now, 5_000, 1), HashSet::new());
+        let gateway = maker(now, 5_000, 0);
+        let api = maker(now, 5_000, 1);
+        let mut doubles = HashSet::new();
         for ms in now + 1..now + 2_000 {
             for _ in 0..4 {
                 for id in [gateway.make(ms), api.make(ms)].map(|id| id.expect("there is room")) {

@@ -6,7 +6,9 @@ use wk_wire::{decode_client, decode_server};
 use crate::fixture::*;
 
 fn check(vector: &Value) {
-    let (id, version, fixture) = (text(vector, "id"), version(vector), Fixture::new(vector));
+    let id = text(vector, "id");
+    let version = version(vector);
+    let fixture = Fixture::new(vector);
     assert_eq!(fixture.bytes.len(), number::<usize>(vector, "length"), "{id}");
     let frame = whole(&fixture.bytes);
     if text(vector, "dir") == "c2s" {
@@ -24,7 +26,9 @@ fn check(vector: &Value) {
 fn check_sealed(vector: &Value, vectors: &Value) {
     let Some(session_id) = vector["session"].as_str() else { return };
     let Some(plain) = vector["plain_utf8"].as_str() else { return };
-    let (id, version, fixture) = (text(vector, "id"), version(vector), Fixture::new(vector));
+    let id = text(vector, "id");
+    let version = version(vector);
+    let fixture = Fixture::new(vector);
     let keys = session(vectors, session_id);
     let (mut opened, mut sealed) = (Vec::new(), Vec::new());
     match text(vector, "type") {

@@ -145,7 +145,9 @@ impl Streams {
 
     /// Returns the place of an event's stream. Creates the stream if it is new; `None`: there is no room.
     fn session(&mut self, event: &Event<'_>, now: Now) -> Option<usize> {
-        let (channel_id, channel_type, client_msg_no) = (event.channel_id, event.channel_type, event.client_msg_no);
+        let channel_id = event.channel_id;
+        let channel_type = event.channel_type;
+        let client_msg_no = event.client_msg_no;
         if let Some(index) = self.index.get(&NameRef { channel_id, channel_type, client_msg_no }) {
             return Some(*index);
         }

@@ -118,7 +118,9 @@ impl Streams {
             }
         }
         while !self.saves.due.is_empty() && self.saves.requests.len() < STREAM_SAVES_IN_FLIGHT {
-            let (mut streams, mut commands, mut bytes) = (Vec::new(), Vec::new(), 0);
+            let mut streams = Vec::new();
+            let mut commands = Vec::new();
+            let mut bytes = 0;
             while streams.len() < STREAM_SAVE_STREAMS
                 && bytes < STREAM_SAVE_BYTES
                 && let Some(index) = self.saves.due.pop_front()

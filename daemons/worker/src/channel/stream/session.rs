@@ -367,7 +367,10 @@ impl Session {
     /// Notes that the message has its text, or will not get it.
     pub(super) fn completed(&mut self, grown: Option<Grown>) {
         if let Some(saving) = &mut self.saving {
-            (saving.text, saving.grown, saving.sent, saving.attempts) = (None, grown, false, 0);
+            saving.text = None;
+            saving.grown = grown;
+            saving.sent = false;
+            saving.attempts = 0;
         }
     }
 

@@ -487,7 +487,9 @@ fn what_came_during_a_save_is_saved_behind_it_when_an_api_is_lost() {
 /// no word has reached the clients twice, and events were counted once.
 fn run(steps: &[u8], bug: Option<Bug>) -> Result<(), TestCaseError> {
     let mut b = Bench::with(bug);
-    let (mut expected, mut word, mut counted) = (String::new(), 0_u64, 0);
+    let mut expected = String::new();
+    let mut word = 0_u64;
+    let mut counted = 0;
     for &step in steps {
         match step {
             0..=4 => {

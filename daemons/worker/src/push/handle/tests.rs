@@ -143,7 +143,9 @@ fn message(id: i64, flags: u8, sender: ConnId, uids: &[&str]) -> Bytes {
 #[test]
 fn one_recv_per_connection_but_the_senders() {
     let mut out = Sink::default();
-    let (phone, pc, peer) = (conn(0, 1), conn(0, 2), conn(0, 3));
+    let phone = conn(0, 1);
+    let pc = conn(0, 2);
+    let peer = conn(0, 3);
     let mut push = push_with(&[(phone, "u1"), (pc, "u1"), (peer, "u2")], &mut out);
     push.deliver(worker(), item(Kind::Deliver, 7, message(1, 0, phone, &["u1", "u2", "u3"])), &mut out);
     push.run(at(0), &mut out);
@@ -397,7 +399,9 @@ fn a_master_confirms_commands_and_a_slave_does_not() {
     let command = Flags::SYNC_ONCE.get();
     let (first, rounded) = (2_134_882_005_774_475_264, 2_134_882_005_774_475_300);
     let confirms = |message_id: i64| {
-        let (mut out, master, slave) = (Sink::default(), conn(0, 1), conn(0, 2));
+        let mut out = Sink::default();
+        let master = conn(0, 1);
+        let slave = conn(0, 2);
         let mut push = push_with_master((master, "u1"), (slave, "u2"), &mut out);
         for (id, flags) in [(first, command), (3, 0)] {
             push.deliver(worker(), item(Kind::Deliver, 1, message(id, flags, ConnId::NONE, &["u1", "u2"])), &mut out);
@@ -485,7 +489,9 @@ fn what_a_user_reads_himself_is_not_missed() {
 fn clients_that_know_events_get_them_as_they_speak() {
     let mut out = Sink::default();
     let mut push = push_with(&[], &mut out);
-    let (old, binary, json) = (conn(0, 1), conn(0, 2), conn(0, 3));
+    let old = conn(0, 1);
+    let binary = conn(0, 2);
+    let json = conn(0, 3);
     for (conn, version, is_json) in [(old, 4, false), (binary, 5, false), (json, 4, true)] {
         push.deliver(gateway(0, 1), item(Kind::SessionUp, 0, session_of(conn, "u1", version, is_json)), &mut out);
     }
@@ -504,7 +510,9 @@ fn clients_that_know_events_get_them_as_they_speak() {
 fn a_growing_message_comes_to_phones_when_it_is_whole() {
     let mut out = Sink { tells_offline: true, ..Sink::default() };
     let mut push = push_with(&[], &mut out);
-    let (phone, binary, json) = (conn(0, 1), conn(0, 2), conn(0, 3));
+    let phone = conn(0, 1);
+    let binary = conn(0, 2);
+    let json = conn(0, 3);
     for (conn, version, is_json) in [(phone, 4, false), (binary, 5, false), (json, 4, true)] {
         push.deliver(gateway(0, 1), item(Kind::SessionUp, 0, session_of(conn, "u2", version, is_json)), &mut out);
     }
@@ -522,7 +530,9 @@ fn a_growing_message_comes_to_phones_when_it_is_whole() {
 #[test]
 fn who_has_subscribed_gets_data_once_and_until_the_end() {
     let mut out = Sink::default();
-    let (member, other, third) = (conn(0, 1), conn(0, 2), conn(0, 3));
+    let member = conn(0, 1);
+    let other = conn(0, 2);
+    let third = conn(0, 3);
     let mut push = push_with(&[(member, "u2"), (other, "u3"), (third, "u4")], &mut out);
     let subscription = |conn, channel_id| Encoder::default().encode(&wk_link::item::Subscription { conn, channel_id });
     for conn in [member, other, third] {
@@ -559,7 +569,9 @@ fn who_has_subscribed_gets_data_once_and_until_the_end() {
 #[test]
 fn edits_are_told_to_connections_that_asked_and_name_the_other_person() {
     let mut out = Sink::default();
-    let (ann, silent, ben) = (conn(0, 1), conn(0, 2), conn(0, 3));
+    let ann = conn(0, 1);
+    let silent = conn(0, 2);
+    let ben = conn(0, 3);
     let mut push = push_with(&[], &mut out);
     for (conn, uid) in [(ann, "ann"), (silent, "ann"), (ben, "ben")] {
         push.deliver(gateway(0, 1), item(Kind::SessionUp, 0, session_of(conn, uid, 5, true)), &mut out);

@@ -32,7 +32,9 @@ fn asks<'a>(payloads: &[&'a [u8]]) -> Vec<Ask<'a>> {
             stream_no: "",
             payload,
         };
-        let (conn, device, channel_type) = (ConnId(1), Device::default(), ChannelType::GROUP);
+        let conn = ConnId(1);
+        let device = Device::default();
+        let channel_type = ChannelType::GROUP;
         Ask { number: 1, until_ms: 0, conn, device, channel_type, channel_id: "g", message }
     };
     payloads.iter().map(ask).collect()

@@ -97,7 +97,9 @@ impl Batch {
     pub(super) fn taken(&mut self, took: Duration, now: Instant) -> Vec<Unit> {
         let taken: Vec<Unit> = self.units.drain(..self.sent).collect();
         self.trial.done(taken.len(), took);
-        (self.sent, self.resume_at, self.pieces) = (self.first(), Some(now), 1);
+        self.sent = self.first();
+        self.resume_at = Some(now);
+        self.pieces = 1;
         taken
     }
 
@@ -179,7 +181,9 @@ mod tests {
     fn one_that_fails_is_alone_in_the_end() {
         let refused = Failure { trouble: Trouble::Refused, reason: String::new(), retry_after: None };
         for bad in 1..=9 {
-            let (now, mut batch, mut taken) = (Instant::now(), Batch::new((1..=9).map(unit).collect(), Rules::Online), Vec::new());
+            let now = Instant::now();
+            let mut batch = Batch::new((1..=9).map(unit).collect(), Rules::Online);
+            let mut taken = Vec::new();
             loop {
                 if !numbers(batch.next()).contains(&bad) {
                     taken.extend(numbers(&batch.taken(Duration::ZERO, now)));

@@ -123,7 +123,9 @@ impl Rules {
 
     /// Removes units for a request from the queue, without those whose key is busy.
     pub(super) fn next(self, queue: &mut VecDeque<Notice>, now: Instant, mut busy: HashSet<u64>) -> Next {
-        let (mut units, mut at, mut due) = (Vec::new(), 0, None);
+        let mut units = Vec::new();
+        let mut at = 0;
+        let mut due = None;
         while units.len() < self.units()
             && let Some(notice) = queue.get(at)
         {

@@ -312,7 +312,9 @@ impl NoticeQueue {
             self.batches.insert(number, batch);
             self.requests.begun += 1;
             let Requests { begun, taken } = self.requests;
-            let (event, endpoint, began) = (self.event, Arc::clone(&self.endpoint), Instant::now());
+            let event = self.event;
+            let endpoint = Arc::clone(&self.endpoint);
+            let began = Instant::now();
             self.posts.spawn(async move {
                 let mut outcome = Ok(());
                 for body in bodies {
@@ -343,7 +345,9 @@ impl NoticeQueue {
             }
             Err(failure) => {
                 if let Some(suppressed) = FAILURES.pass() {
-                    let (endpoint, event, reason) = (self.endpoint.name(), self.event, &failure.reason);
+                    let endpoint = self.endpoint.name();
+                    let event = self.event;
+                    let reason = &failure.reason;
                     tracing::warn!(endpoint, event, reason, suppressed, "webhook failed");
                 }
                 let is_alone = batch.failed(&failure, now);
@@ -366,7 +370,9 @@ impl NoticeQueue {
         if self.probes >= PROBES {
             self.batches.values_mut().for_each(|batch| batch.hurry(now));
         }
-        (self.probes, self.only_fails, self.taken_at) = (0, false, Some(now));
+        self.probes = 0;
+        self.only_fails = false;
+        self.taken_at = Some(now);
         self.pauses.answers();
     }
 

@@ -40,7 +40,9 @@ fn post(url: &Url, mail: &Message) -> Result<String, String> {
         let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         server = server.hello_name(hello(host.trim(), from.domain()));
     }
-    let (server, mut taken, mut refused) = (server.build(), false, Vec::new());
+    let server = server.build();
+    let mut taken = false;
+    let mut refused = Vec::new();
     for address in envelope.to() {
         let alone = Envelope::new(envelope.from().cloned(), vec![address.clone()]).map_err(|err| err.to_string())?;
         match server.send_raw(&alone, &text) {

@@ -102,7 +102,9 @@ pub(super) async fn members(State(pages): State<Pages>, Change { order, name, t 
     let action =
         if add { Action::AddTo { list: list.into(), channel, users } } else { Action::RemoveFrom { list: list.into(), channel, users } };
     let count = t.count(u64::try_from(uids.len()).unwrap_or(0));
-    let (node, channel_id, channel_type) = (&*pages.node, name.id.clone(), name.kind.0);
+    let node = &*pages.node;
+    let channel_id = name.id.clone();
+    let channel_type = name.kind.0;
     let verb = if add { ListVerb::Add } else { ListVerb::Remove };
     let changed = match LISTS.iter().find(|(name, _)| *name == list).map(|(_, list)| *list) {
         Some(pb::List::Allow) => channels::allowlist(node, verb, Allowlist { channel_id, channel_type, uids }).await,

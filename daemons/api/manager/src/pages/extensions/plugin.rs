@@ -167,7 +167,10 @@ pub(super) async fn order(State(pages): State<Pages>, Path((no, what)): Path<(St
     if let Some(refusal) = order.refuse(right(&what)) {
         return refusal;
     }
-    let (t, host, plugin, uid) = (order.visit.t, &pages.plugins, (&*no).into(), order.field("uid").trim());
+    let t = order.visit.t;
+    let host = &pages.plugins;
+    let plugin = (&*no).into();
+    let uid = order.field("uid").trim();
     let (action, result) = match what.as_str() {
         "configure" => (Action::ConfigurePlugin { plugin }, configure(&pages, t, &no, &order).await),
         "restart" => {

@@ -137,7 +137,9 @@ struct WebhookPage<'a> {
 }
 
 pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, v: Visit) -> Response {
-    let (from, t, now_ms) = (v.asked("from"), v.t, unix_ms());
+    let from = v.asked("from");
+    let t = v.t;
+    let now_ms = unix_ms();
     let (all, dead) = tokio::join!(webhooks(&pages), dead(&pages, t, &name, &from));
     let found = match all {
         Ok(all) => all.into_iter().find(|endpoint| endpoint.name == name),

@@ -39,7 +39,9 @@ fn has(name: &str, small: &str) -> bool {
 
 /// Finds users with a token. Second: not all were read.
 async fn users(monitor: &dyn Monitor, small: &str, most: usize, until: Instant) -> (BTreeSet<String>, bool) {
-    let (table, mut after, mut found) = (Table::User.into(), None, BTreeSet::new());
+    let table = Table::User.into();
+    let mut after = None;
+    let mut found = BTreeSet::new();
     loop {
         let through = Some(u32::from(BUCKETS) - 1);
         let request = RowsRequest { table, after, limit: PAGE, through, ..RowsRequest::default() };

@@ -31,7 +31,9 @@ pub(super) enum Advice {
 }
 
 pub(super) fn advice(t: Lang, of: &RefusedMessage) -> Option<Advice> {
-    let (from_uid, channel_id, kind) = (&*of.from_uid, &*of.channel_id, of.channel_type);
+    let from_uid = &*of.from_uid;
+    let channel_id = &*of.channel_id;
+    let kind = of.channel_type;
     let channel = path(&["channels", &kind.to_string(), channel_id]);
     let open = |text, href| Some(Advice::Open(text, href));
     match reason(of) {

@@ -34,7 +34,9 @@ pub(super) async fn delete(State(pages): State<Pages>, order: Order) -> Response
     if let Some(no) = order.refuse("*") {
         return no;
     }
-    let (t, channel, id) = (order.visit.t, order.field("id"), order.field("message"));
+    let t = order.visit.t;
+    let channel = order.field("id");
+    let id = order.field("message");
     let kind: u8 = order.field("kind").parse().unwrap_or(0);
     let Ok(message_id) = id.parse() else { return order.back(&t.message_not_deleted(id)) };
     let action = action(&pages, message_id, (kind, channel)).await;

@@ -69,8 +69,10 @@ pub(super) async fn make(State(pages): State<Pages>, order: Order) -> Response {
     if let Some(no) = order.refuse(OPERATORS) {
         return no;
     }
-    let (t, who, password, rights) =
-        (order.visit.t, order.field("name").trim().to_owned(), order.field("password").to_owned(), rights(&order));
+    let t = order.visit.t;
+    let who = order.field("name").trim().to_owned();
+    let password = order.field("password").to_owned();
+    let rights = rights(&order);
     if !is_name(&who) {
         return again(&order, "new", t.name_odd());
     }
@@ -89,11 +91,16 @@ pub(super) async fn change(State(pages): State<Pages>, order: Order) -> Response
     if let Some(no) = order.refuse(OPERATORS) {
         return no;
     }
-    let (t, who, password, rights) = (order.visit.t, order.field("name").to_owned(), order.field("password").to_owned(), rights(&order));
+    let t = order.visit.t;
+    let who = order.field("name").to_owned();
+    let password = order.field("password").to_owned();
+    let rights = rights(&order);
     if !password.is_empty() && !is_password(&password) {
         return again(&order, "change", t.password_weak());
     }
-    let (changed, name_of, rights_of) = (who.clone(), (&*who).into(), rights.to_string().into());
+    let changed = who.clone();
+    let name_of = (&*who).into();
+    let rights_of = rights.to_string().into();
     let action = if password.is_empty() {
         Action::ChangeOperator { name: name_of, rights: rights_of }
     } else {
@@ -115,7 +122,9 @@ pub(super) async fn remove(State(pages): State<Pages>, order: Order) -> Response
 
 /// Changes the operator's own password. This session is replaced by a new one, and all others end.
 pub(super) async fn password(State(pages): State<Pages>, order: Order) -> Response {
-    let (t, me, next) = (order.visit.t, order.visit.operator.clone(), order.field("password").to_owned());
+    let t = order.visit.t;
+    let me = order.visit.operator.clone();
+    let next = order.field("password").to_owned();
     if !is_password(&next) {
         return again(&order, "password", t.password_weak());
     }

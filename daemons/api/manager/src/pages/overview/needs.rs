@@ -122,7 +122,9 @@ fn of_settings(t: Lang, status: &Snapshot) -> Vec<Need> {
 
 fn of_disk(t: Lang, sample: &Sample) -> Option<Need> {
     let need = |now, title, free| {
-        let (key, text, href) = ("disk".to_owned(), t.disk_left(t.bytes(free)), path(&["channels"]));
+        let key = "disk".to_owned();
+        let text = t.disk_left(t.bytes(free));
+        let href = path(&["channels"]);
         Need { key, node: 0, now, title, text, href, link: t.see_channels() }
     };
     let free = sample.free_bytes?;
@@ -152,7 +154,9 @@ fn backend(t: Lang, undecided: Undecided) -> Need {
         Undecided::Source => ("datasource", t.extensions_source_away(), t.source_away_text()),
         Undecided::SourceMisread => ("datasource", t.source_misread(), t.source_away_text()),
     };
-    let (title, text, href) = (title.to_owned(), text.to_owned(), path(&["extensions"]));
+    let title = title.to_owned();
+    let text = text.to_owned();
+    let href = path(&["extensions"]);
     Need { key: key.to_owned(), node: 0, now: key == "hook", title, text, href, link: t.see_why() }
 }
 

@@ -28,7 +28,9 @@ pub(super) async fn act(State(pages): State<Pages>, order: Order) -> Response {
     if let Some(no) = order.refuse(NODE) {
         return no;
     }
-    let (t, name, what) = (order.visit.t, order.field("name"), order.field("do"));
+    let t = order.visit.t;
+    let name = order.field("name");
+    let what = order.field("do");
     let mut control = pages.control.of(&order.visit.operator);
     let (names, process) = (vec![name.to_owned()], name.into());
     let (action, done) = match what {

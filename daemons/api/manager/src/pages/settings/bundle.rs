@@ -47,7 +47,10 @@ const PRIVATE: [&str; 17] = [
 /// Collects the data. If a part does not answer, the bundle contains the reason instead.
 pub(super) async fn gathered(pages: &Pages, operator: &Operator) -> io::Result<Vec<u8>> {
     let supervisor = || pages.control.of(operator);
-    let (mut one, mut two, mut three, mut four) = (supervisor(), supervisor(), supervisor(), supervisor());
+    let mut one = supervisor();
+    let mut two = supervisor();
+    let mut three = supervisor();
+    let mut four = supervisor();
     let (hello, status, settings, metrics, events, logs) = tokio::join!(
         known(Lang::English, one.hello(pb::HelloRequest::default())),
         known(Lang::English, two.status(pb::StatusRequest { deep: true, ..Default::default() })),
@@ -158,7 +161,9 @@ fn json_without_names(line: &str, signs: &RandomState) -> Option<String> {
 
 /// Returns the end of a field's value: the next space outside of quotes and brackets.
 fn value_end(text: &str) -> usize {
-    let (mut quoted, mut escaped, mut depth) = (false, false, 0_u32);
+    let mut quoted = false;
+    let mut escaped = false;
+    let mut depth = 0_u32;
     for (at, sign) in text.char_indices() {
         match sign {
             _ if escaped => escaped = false,

@@ -19,7 +19,9 @@ pub struct Connected {
 /// Returns the first users after `after` whose uid begins with `prefix`, and whether there are more. `None`: a gateway does not answer.
 pub(super) async fn users(monitor: &dyn Monitor, prefix: &str, after: &str, most: usize) -> Option<(Vec<Connected>, bool)> {
     let limit = u32::try_from(CONNECTIONS).unwrap_or(u32::MAX);
-    let (sort, prefix, after) = (SortBy::Uid.into(), prefix.to_owned(), after.to_owned());
+    let sort = SortBy::Uid.into();
+    let prefix = prefix.to_owned();
+    let after = after.to_owned();
     let request = ConnectionsRequest { sort, limit, prefix, after, ..ConnectionsRequest::default() };
     let replies = timeout(PAGE_DEADLINE, monitor.connections(request)).await.ok()?.ok()?;
     Some(grouped(replies.into_iter().flat_map(|reply| reply.connections).collect(), most))

@@ -178,7 +178,9 @@ pub(super) async fn ban(State(pages): State<Pages>, Path(Part(uid)): Path<Part>,
     if let Some(no) = order.refuse(PEOPLE) {
         return no;
     }
-    let (t, user, term) = (order.visit.t, (&*uid).into(), sentences::term(&order));
+    let t = order.visit.t;
+    let user = (&*uid).into();
+    let term = sentences::term(&order);
     let (kind, begins, action, said) = match order.field("rule") {
         "ban" => (Kind::Ban, true, Action::Ban { user, term }, t.ban_done(name(&uid))),
         "unban" => (Kind::Ban, false, Action::Unban { user }, t.unban_done(name(&uid))),
@@ -198,7 +200,9 @@ pub(super) async fn send(State(pages): State<Pages>, Path(Part(uid)): Path<Part>
     if let Some(no) = order.refuse(PEOPLE) {
         return no;
     }
-    let (t, text, from) = (order.visit.t, order.field("text").trim(), order.field("from").trim());
+    let t = order.visit.t;
+    let text = order.field("text").trim();
+    let from = order.field("from").trim();
     let from = if from.is_empty() { SYSTEM_UID } else { from };
     let action = Action::Send { channel: Channel { id: uid.clone(), r#type: ChannelType::PERSON.0 }, sender: from.into() };
     if text.is_empty() {

@@ -25,7 +25,9 @@ struct Description {
 
 impl Description {
     fn new(document: Value) -> Self {
-        let (mut schemas, mut compiler, mut places) = (Schemas::new(), Compiler::new(), HashMap::new());
+        let mut schemas = Schemas::new();
+        let mut compiler = Compiler::new();
+        let mut places = HashMap::new();
         let mut found = Vec::new();
         find(&document["paths"], "/paths", &mut found);
         // A member of an answer that is not in the document is an error too.
@@ -192,7 +194,10 @@ struct Asked {
 
 impl Asked {
     fn new(path: &str, method: &str, operation: &Value) -> Self {
-        let (mut path, mut query, body, mut fields) = (path.to_owned(), Vec::new(), example(operation), Vec::new());
+        let mut path = path.to_owned();
+        let mut query = Vec::new();
+        let body = example(operation);
+        let mut fields = Vec::new();
         for parameter in operation["parameters"].as_array().into_iter().flatten() {
             let (name, example) = (parameter["name"].as_str().unwrap(), &parameter["example"]);
             let text = example.as_str().map_or_else(|| example.to_string(), str::to_owned);

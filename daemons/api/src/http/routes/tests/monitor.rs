@@ -127,7 +127,9 @@ impl Monitor for Node {
 
     async fn refused(&self) -> Vec<RefusedMessage> {
         let reason = Reason::SUBSCRIBER_NOT_EXIST.0.into();
-        let (from_uid, channel_id, client_msg_no) = ("carla".into(), "g1".into(), "no-1".into());
+        let from_uid = "carla".into();
+        let channel_id = "g1".into();
+        let client_msg_no = "no-1".into();
         vec![RefusedMessage { message_id: 1 << 60, from_uid, channel_id, channel_type: 2, client_msg_no, reason, by: String::new() }]
     }
 

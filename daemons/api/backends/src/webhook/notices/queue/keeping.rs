@@ -158,7 +158,10 @@ impl NoticeQueue {
     /// Removes rows that are too old, and the oldest ones above the limit. While the disk is nearly full, removes a tenth of all, but no fresh ones.
     pub(super) async fn cut(&mut self) {
         let ago = |age| now_ms().saturating_sub(millis(age));
-        let (too_old, backlog, mut bytes_max, mut lost) = (ago(SPOOL_AGE_MAX), ago(BACKLOG_AGE), None, 0);
+        let too_old = ago(SPOOL_AGE_MAX);
+        let backlog = ago(BACKLOG_AGE);
+        let mut bytes_max = None;
+        let mut lost = 0;
         while Instant::now() >= self.store_at {
             let oldest = match self.store.oldest(None, CUT_ROWS).await {
                 Ok(oldest) => oldest,
@@ -168,7 +171,9 @@ impl NoticeQueue {
                 }
             };
             let short = || if self.store.disk_is_short() { oldest.bytes / 10 * 9 } else { SPOOL_BYTES_MAX };
-            let (bytes_max, mut bytes, before) = (*bytes_max.get_or_insert_with(short), oldest.bytes, self.gone.len());
+            let bytes_max = *bytes_max.get_or_insert_with(short);
+            let mut bytes = oldest.bytes;
+            let before = self.gone.len();
             for row in oldest.rows {
                 let is_surplus = bytes > SPOOL_BYTES_MAX || bytes > bytes_max && row.place.0 < backlog;
                 if !is_surplus && row.place.0 >= too_old {
@@ -189,7 +194,9 @@ impl NoticeQueue {
         }
         if lost > 0 {
             self.metrics.webhook_lost.inc_by(lost);
-            let (endpoint, event, disk_is_short) = (self.endpoint.name(), self.event, self.store.disk_is_short());
+            let endpoint = self.endpoint.name();
+            let event = self.event;
+            let disk_is_short = self.store.disk_is_short();
             tracing::warn!(endpoint, event, lost, disk_is_short, "the oldest events that waited are dropped");
         }
     }

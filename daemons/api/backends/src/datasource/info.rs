@@ -22,14 +22,19 @@ impl Info {
         self.large || self.ban || self.disband
     }
 
-    /// Stores the flags in the row of the channel. Without `is_known` the backend may not know the channel, and no flag is cleared: a
-    /// banned or disbanded channel stays closed.
-    pub(super) fn apply(self, row: &mut ChannelInfoRow, is_known: bool) {
-        if self.ban || self.known && is_known {
+    /// Stores the flags in the row of the channel. `has_members`: whether the backend has returned members, or `None` if it is not asked for them.
+    ///
+    /// Backends also answer with zeros about channels that they do not know. So a 0 clears no flag if the list of members was empty, and reopens a
+    /// disbanded channel only together with members. It never ends the ban of an operator.
+    pub(super) fn apply(self, row: &mut ChannelInfoRow, has_members: Option<bool>) {
+        let clears = self.known && has_members != Some(false);
+        row.large = self.large || row.large && !clears;
+        row.disband = self.disband || row.disband && !(clears && has_members.is_some());
+        if self.ban {
+            row.ban = true;
             row.banned = None;
-        }
-        for (flag, set) in [(&mut row.large, self.large), (&mut row.ban, self.ban), (&mut row.disband, self.disband)] {
-            *flag = set || *flag && !(self.known && is_known);
+        } else if clears && row.banned.is_none() {
+            row.ban = false;
         }
     }
 }

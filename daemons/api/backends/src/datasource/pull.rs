@@ -174,9 +174,7 @@ impl Rows {
             }
         }
         let mut new = old.clone().unwrap_or_default();
-        // Without members in the answers, an unknown channel cannot be told from an open one. Then only bans that the backend itself may have set end.
-        let is_known = if self.kinds.contains(&Kind::Subscribers) { has_members } else { new.banned.is_none() };
-        info.apply(&mut new, is_known);
+        info.apply(&mut new, self.kinds.contains(&Kind::Subscribers).then_some(has_members));
         if known && old.as_ref() != Some(&new) {
             new.updated_at_ms = unix_ms();
             new.created_at_ms = old.map_or(new.updated_at_ms, |row| row.created_at_ms);
@@ -280,7 +278,8 @@ mod tests {
         }
         now(json!(["ann"]), unset.clone()).await;
         let open = team.info(&*world).await.unwrap().unwrap();
-        assert_eq!((open.ban, open.disband, open.large, open.banned), (false, false, false, None), "it knows the channel");
+        assert_eq!((open.disband, open.large), (false, false), "it knows the channel");
+        assert_eq!((open.ban, &open.banned), (true, &closed.banned), "the ban of an operator stays");
 
         // A backend that is only asked for the flags ends its own bans, but not those of operators.
         let rows = Rows { kinds: vec![Kind::ChannelInfo], ..rows };
@@ -288,7 +287,8 @@ mod tests {
         for (row, is_banned) in [(closed.clone(), true), (wk_proto::cluster::v1::ChannelInfoRow { banned: None, ..closed }, false)] {
             team.change(&*world, vec![team.put(&row)]).await.unwrap();
             rows.refresh(team).await.unwrap();
-            assert_eq!(team.info(&*world).await.unwrap().unwrap().ban, is_banned);
+            let row = team.info(&*world).await.unwrap().unwrap();
+            assert_eq!((row.ban, row.disband), (is_banned, true), "a deleted group stays closed");
         }
     }
 }

@@ -130,6 +130,45 @@ async fn a_published_sdk_gets_a_text_word_by_word() -> anyhow::Result<()> {
     let history = api.history("cat", "robot", 1).await?;
     assert_eq!((&history[0]["payload"], &history[0]["stream_data"]), (&json!(text("recalled")), &json!(null)));
     assert_eq!(api.must("/message/eventsync", &events).await?["data"]["events"], json!([]), "a recalled text is nowhere");
+
+    // A user sets the stream bit, and takes the number of the recalled answer or a new one.
+    phone.setting = wk_wire::Setting::from_byte(2);
+    for number in ["s1", "never-ends"] {
+        let sent = phone.send("robot", 1, number, br#"{"type":1,"content":"abuse"}"#).await?;
+        let id = phone.ack(sent).await?.message_id.to_string();
+        let history = api.history("cat", "robot", 1).await?;
+        assert!(history.iter().all(|message| message["stream_data"].is_null()), "{history:?}");
+        crate::edits::edit(&api, "cat", ("robot", 1), &id, 0, &json!({"type": 1, "content": "recalled"})).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn phones_get_two_answers_that_grow_under_one_number() -> anyhow::Result<()> {
+    let node = Node::start(&Options::default()).await?;
+    let api = node.api().await?;
+    let event = async |group: &str, kind: &str| {
+        let event = json!({
+            "channel_id": group, "channel_type": 2, "client_msg_no": "answer", "event_id": kind, "event_type": kind,
+            "payload": {"kind": "text", "delta": format!("for {group}")},
+        });
+        api.must("/message/event", &event).await
+    };
+    for group in ["one", "two"] {
+        api.group(group, &["cat"]).await?;
+        let start = json!({
+            "from_uid": "robot", "channel_id": group, "channel_type": 2, "payload": text(""), "is_stream": 1, "client_msg_no": "answer",
+        });
+        api.must("/message/send", &start).await?;
+        event(group, "stream.delta").await?;
+    }
+    // The phone was away when the answers began.
+    let mut phone = Client::connect(node.tcp().await?, &Login { version: 4, ..Login::new("cat") }).await?;
+    for group in ["one", "two"] {
+        event(group, "stream.close").await?;
+        let payload: Value = serde_json::from_slice(&phone.message().await?.payload)?;
+        assert_eq!(payload["content"], format!("for {group}"));
+    }
     Ok(())
 }
 

@@ -135,7 +135,8 @@ async fn find(
     if message.flags & SYNC_ONCE != 0 {
         return Err(refuse(Code::MessageNotUpdatable, "commands cannot be edited"));
     }
-    let is_stream = message.setting & SETTING_STREAM != 0 && !message.client_msg_no.is_empty();
+    // Only streams of backends count. Otherwise a user could set the stream bit, so that no moderator can recall the message.
+    let is_stream = message.setting & SETTING_STREAM != 0 && !message.client_msg_no.is_empty() && message.client_seq == 0;
     if is_stream && is_open(node, channel, message.client_msg_no).await.map_err(&failed)? {
         return Err(refuse(Code::MessageNotUpdatable, "the stream has not ended yet"));
     }

@@ -105,6 +105,8 @@ pub struct Client {
     pub connack: Connack,
     /// Whether to send RECVACK for each RECV. Default: true.
     pub acknowledge: bool,
+    /// Setting byte of each SEND. Default: no bit is set.
+    pub setting: Setting,
 }
 
 impl Client {
@@ -167,8 +169,17 @@ impl Client {
             salt: String::new(),
             node_id: 0,
         };
-        let mut client =
-            Self { stream, inbox: Vec::new(), version, keys: None, client_seq: 0, waiting: VecDeque::new(), connack, acknowledge: true };
+        let mut client = Self {
+            stream,
+            inbox: Vec::new(),
+            version,
+            keys: None,
+            client_seq: 0,
+            waiting: VecDeque::new(),
+            connack,
+            acknowledge: true,
+            setting: Setting::NONE,
+        };
         client.connack = client.read_connack().await?;
         if client.connack.reason.is_success() && !client.connack.server_key.is_empty() {
             let salt = Salt::parse(&client.connack.salt).context("salt is not 16 characters")?;
@@ -235,7 +246,7 @@ impl Client {
     fn encode_send(&self, flags: Flags, channel: (&str, u8), no: &str, payload: &[u8]) -> anyhow::Result<Vec<u8>> {
         let send = SendRef {
             flags,
-            setting: Setting::default(),
+            setting: self.setting,
             client_seq: self.client_seq,
             client_msg_no: no,
             stream_no: "",

@@ -61,6 +61,9 @@ pub struct MessageResp {
     /// Time of the last edit. Unit: ms since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub updated_at_ms: Option<i64>,
+    /// Whether a client sent the message, and not a backend.
+    #[serde(skip)]
+    pub is_from_client: bool,
 }
 
 /// Answer about one message. COMPAT: one that is not there is a status in a good answer.
@@ -106,6 +109,7 @@ impl MessageResp {
             payload: message.payload.to_vec(),
             version: stored.edited.map(|edited| edited.version.to_string()),
             updated_at_ms: stored.edited.map(|edited| edited.time_ms),
+            is_from_client: message.client_seq != 0,
         }
     }
 }

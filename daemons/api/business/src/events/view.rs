@@ -35,6 +35,9 @@ pub async fn fill(node: &dyn Node, mut streams: Vec<(&ChannelKey, &mut MessageRe
         let names: Vec<_> = part.iter().map(|(channel, message)| name(channel, &message.client_msg_no)).collect();
         let found = room::read(|| current(node, names.clone()), |all: &Vec<pb::Events>| all.iter().map(size).sum()).await?;
         for ((_, message), events) in part.iter_mut().zip(found) {
+            if !events.keys.is_empty() && has_foreign_number(node, message).await? {
+                continue;
+            }
             bytes += size(&events);
             let texts = bytes <= EVENTS_BYTES_MAX.min(room::bytes_max());
             let fields = fields(&message.client_msg_no, events, full && texts, texts);
@@ -42,6 +45,15 @@ pub async fn fill(node: &dyn Node, mut streams: Vec<(&ChannelKey, &mut MessageRe
         }
     }
     Ok(())
+}
+
+/// Whether a client has given its message the number of another stream. Otherwise any member could read a recalled answer in this way.
+async fn has_foreign_number(node: &dyn Node, message: &MessageResp) -> Result<bool, NodeError> {
+    if !message.is_from_client {
+        return Ok(false);
+    }
+    let stream = stream_of(node, &message.client_msg_no).await?;
+    Ok(stream.is_some_and(|stream| stream.message_id != 0 && stream.message_id != message.message_id))
 }
 
 /// True when a backend has edited a stream after its end. Apps show the text of a stream instead of the payload, so the text must be removed.

@@ -18,7 +18,7 @@ use wk_rpc::{CallError, ClusterData};
 use wk_types::features::EDITS;
 use wk_types::limits::PAYLOAD_BYTES_MAX;
 use wk_types::{ChannelType, MessageId, MessageSeq};
-use wk_wire::Setting;
+use wk_wire::{Flags, Setting};
 
 /// Attempts to edit a message while others edit it too.
 const ATTEMPTS: usize = 4;
@@ -48,7 +48,9 @@ pub struct Grown {
 /// Whether this is a stream message whose text is written into `content`. Clients without support for EVENTs get such a message only at its end.
 #[must_use]
 pub fn grows(message: &Message<'_>) -> bool {
-    Setting::from_byte(message.setting).stream() && !message.client_msg_no.is_empty() && around_text(message.payload).is_some()
+    let is_stream = Setting::from_byte(message.setting).stream() && !message.client_msg_no.is_empty();
+    // Commands cannot be edited.
+    is_stream && message.flags & Flags::SYNC_ONCE.get() == 0 && around_text(message.payload).is_some()
 }
 
 /// Writes the text of a stream into its message. `None`: there is no message, or [`grows`] is false for it.
@@ -113,16 +115,28 @@ async fn write(cluster: &ClusterData, Ending { of, text }: &Ending) -> Result<Op
     Ok(None)
 }
 
-/// Id and sequence of the message that `/message/send` has begun as this stream. `None`: there is none, or it is in another channel.
+/// Id and sequence of the message that `/message/send` has begun as this stream. `None`: there is none.
 async fn message_of(cluster: &ClusterData, of: &pb::EventsOf) -> Result<Option<(MessageId, u64)>, CallError> {
     let row = lookup(cluster, Of::Row(pb::StreamRow::key(&of.client_msg_no))).await?;
     let row = row.value.and_then(|value| pb::StreamRow::decode(&*value).ok());
-    let Some(row) = row.filter(|row| row.channel == of.channel && row.message_id != 0) else { return Ok(None) };
+    let Some(row) = row.filter(|row| row.message_id != 0) else { return Ok(None) };
+    if row.channel != of.channel {
+        return message_by_number(cluster, of).await;
+    }
     // The index by id only has messages without a client number.
     let pb::StreamRow { channel, from_uid, message_id } = row;
     let key = pb::StoredKey { channel, message_id, from_uid, client_msg_no: of.client_msg_no.clone(), payload: None };
     let seq = lookup(cluster, Of::Stored(key)).await?.number;
     Ok((seq > 0).then_some((message_id, seq)))
+}
+
+/// Searches the channel for the message. That is needed when a later stream in another channel has the same number, and has replaced the row.
+async fn message_by_number(cluster: &ClusterData, of: &pb::EventsOf) -> Result<Option<(MessageId, u64)>, CallError> {
+    let request = pb::FindRequest { channel: of.channel.clone(), client_msg_nos: vec![of.client_msg_no.clone()], ..Default::default() };
+    let found = cluster.find(request).await?;
+    let stored = Stored::read_all(&found.records).map_err(|_| CallError::Mismatch)?;
+    let of_backend = stored.iter().find(|stored| stored.message.client_seq == 0);
+    Ok(of_backend.map(|stored| (stored.message.message_id, stored.message_seq)))
 }
 
 async fn lookup(cluster: &ClusterData, of: Of) -> Result<pb::Answer, CallError> {

@@ -101,6 +101,20 @@ async fn chat(node: &Node) -> anyhow::Result<()> {
     Api::of_user(&port, "ben", &token("ben"))?.must("/conversations/clearUnread", &read).await?;
     ben.wait("command", |command| command["cmd"] == "unreadClear").await?;
 
+    // Only somebody with whom Ben chats sees that he is online.
+    let sees_ben = async |uid: &str| {
+        let (_, answer) = Api::of_user(&port, uid, &token(uid))?.get("/channel/readers?channel_id=ben&channel_type=1").await?;
+        let answer: Value = serde_json::from_str(&answer)?;
+        let members = answer["members"].as_array().context("members")?;
+        anyhow::Ok(members.iter().find(|member| member["uid"] == "ben").context("ben")?["online"] == 1)
+    };
+    api.token("zed", &token("zed"), 1).await?;
+    ensure!(sees_ben("ann").await? && !sees_ben("zed").await?);
+    let blocked = json!({"channel_id": "ben", "channel_type": PERSON, "uids": ["ann"]});
+    api.must("/channel/blacklist_add", &blocked).await?;
+    ensure!(!sees_ben("ann").await?);
+    api.must("/channel/blacklist_remove", &blocked).await?;
+
     api.group("team", &["ann"]).await?;
     let own = Api::of_user(&port, "ben", &token("ben"))?;
     // Always asks in the name of ann, which has no effect.

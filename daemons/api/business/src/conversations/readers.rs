@@ -8,6 +8,7 @@ use wk_types::ChannelKey;
 use wk_types::channel::{Source, source};
 
 use super::{NOT_READ, Position, answers, head_of, is_chat, recent, row_query};
+use crate::access::check_writer;
 use crate::dto::{CountReaders, CountedReaders, Reader, Readers, ReadersOfMessage};
 use crate::error::{ApiError, internal};
 use crate::history::{reference, strict_log};
@@ -54,6 +55,27 @@ pub async fn page(node: &dyn Node, channel: &ChannelKey, after: &str, limit: u32
     let (uids, more) = members(node, channel, after, limit).await?;
     let (members, last_msg_seq) = of(node, channel, uids).await?;
     Ok(Readers { status: 200, last_msg_seq, more: more.into(), members })
+}
+
+/// Like [`page`], for a user on the port for clients. Any user can name any other one as the partner of a chat. So the partner is shown as online
+/// or offline only after reading or writing in this chat, and only while the user may write to it.
+pub async fn page_for_user(
+    node: &dyn Node,
+    uid: &str,
+    channel: &ChannelKey,
+    after: &str,
+    limit: u32,
+    person_allow_on: bool,
+) -> Result<Readers, ApiError> {
+    let mut page = page(node, channel, after, limit).await.map_err(|err| internal(NOT_READ, &err))?;
+    if matches!(source(channel.kind, &channel.id), Source::Fixed(_)) {
+        let may_write = check_writer(node, uid, channel, person_allow_on).await.is_ok();
+        for partner in page.members.iter_mut().filter(|member| member.uid != uid) {
+            let takes_part = partner.read_to_msg_seq.is_some_and(|seq| seq > 0);
+            partner.online = partner.online.filter(|_| may_write && takes_part);
+        }
+    }
+    Ok(page)
 }
 
 async fn members(node: &dyn Node, channel: &ChannelKey, after: &str, limit: u32) -> Result<(Vec<String>, bool), NodeError> {

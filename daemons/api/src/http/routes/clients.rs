@@ -21,7 +21,7 @@ use wk_business::dto::{
     Blob, ChannelName, ClearUnread, CommandSync, CommandSyncAck, ConversationSync, CountReaders, DeleteConversation, MessageResp,
     MessageSend, MessageSync, MessageUpdate, MessageUpdates, SendHeader, SetUnread, Status,
 };
-use wk_business::error::{ApiError, Code, internal};
+use wk_business::error::{ApiError, Code};
 use wk_business::metrics::Bound;
 use wk_business::threads::Threads;
 use wk_business::{changes, commands, history, plugins, room, sending};
@@ -188,8 +188,7 @@ async fn members(State(api): State<Api>, Extension(User(uid)): Extension<User>, 
         0 => CLIENT_PAGE,
         limit => CLIENT_PAGE.min(limit),
     };
-    let page = readers::page(&*api.node, &view.channel, query.first("after"), limit).await;
-    ok(&page.map_err(|err| internal(conversations::NOT_READ, &err))?)
+    ok(&readers::page_for_user(&*api.node, &uid, &view.channel, query.first("after"), limit, api.config.person_allow_on).await?)
 }
 
 async fn count_readers(State(api): State<Api>, Extension(User(uid)): Extension<User>, Strict(asked): Strict<CountReaders>) -> Answer {

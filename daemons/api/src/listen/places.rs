@@ -10,7 +10,7 @@ use axum::http::Extensions;
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use wk_business::client::Trust;
 use wk_telemetry::RateLimited;
@@ -22,6 +22,10 @@ const CLOSED_PART: usize = 64;
 
 /// Time after which a new connection without a place looks again for idle ones.
 const CLOSED_EVERY: Duration = Duration::from_millis(100);
+
+/// Time that a new connection gets for its first request, on ports that close no busy connections. Without it, each connection from the backlog would
+/// close the one before it.
+const FIRST_REQUEST_WITHIN: Duration = Duration::from_secs(1);
 
 /// Strangers only get smaller answers. Unit: bytes.
 const LARGE_ANSWER: u64 = 4 << 10;
@@ -63,6 +67,7 @@ impl Places {
         let number = self.0.clock.fetch_add(1, Ordering::Relaxed);
         let place = Arc::new(Place {
             port: Arc::clone(&self.0),
+            accepted: Instant::now(),
             last: AtomicU64::new(number),
             trust: Trust::default(),
             is_answered: AtomicBool::new(false),
@@ -76,7 +81,9 @@ impl Places {
     }
 
     fn close_idle(&self) {
-        let may_end = |place: &&Arc<Place>| !place.has_ended() && (self.0.closes_busy || !place.is_busy());
+        let now = Instant::now();
+        let is_idle = |place: &Place| !place.is_busy() && now >= place.accepted + FIRST_REQUEST_WITHIN;
+        let may_end = |place: &&Arc<Place>| !place.has_ended() && (self.0.closes_busy || is_idle(place));
         let mut open: Vec<Arc<Place>> = self.0.taken.lock().values().filter(may_end).cloned().collect();
         let closed = (self.0.max / CLOSED_PART).max(1).min(open.len());
         let Some(last) = closed.checked_sub(1) else { return };
@@ -104,6 +111,7 @@ impl Drop for Taken {
 /// State of a connection.
 pub(crate) struct Place {
     port: Arc<Inner>,
+    accepted: Instant,
     /// Time of the accept or of the last answer, by [`Inner::clock`].
     last: AtomicU64,
     trust: Trust,
@@ -214,10 +222,13 @@ mod tests {
         assert!(places.0.taken.lock().is_empty() && places.0.free.available_permits() == 4);
     }
 
-    #[tokio::test]
-    async fn a_client_that_still_receives_its_answer_is_not_idle() {
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_is_new_or_still_receives_its_answer_is_not_idle() {
         let places = Places::new(1, false);
         let open = places.take(&CancellationToken::new()).await;
+        places.close_idle();
+        assert!(!open.place.has_ended(), "its first request was not read yet");
+        tokio::time::advance(FIRST_REQUEST_WITHIN).await;
         for (bytes, is_closed) in [(LARGE_ANSWER, false), (LARGE_ANSWER - 1, true)] {
             open.place.begin(&mut Extensions::new());
             open.place.end_request(bytes);

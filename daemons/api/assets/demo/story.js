@@ -40,10 +40,11 @@ export class Story {
 
   /** What is known, each with its length; `undefined`: it lasts. */
   events() {
-    const { since, stored, got, deaths } = this.told;
+    const { since, written, stored, got, deaths } = this.told;
     return [
       ...deaths.map(({ name, after }) => ({ what: 'dead', name, ms: after })),
-      ...[['stored', stored], ['got', got]].filter(([, at]) => at !== undefined).map(([what, at]) => ({ what, name: '', ms: at - since })),
+      // Times count from the kill. So a message that was written later says when.
+      ...[['written', written > since ? written : undefined], ['stored', stored], ['got', got]].filter(([, at]) => at !== undefined).map(([what, at]) => ({ what, name: '', ms: at - since })),
     ];
   }
 
@@ -51,7 +52,7 @@ export class Story {
   draw(box, say) {
     box.hidden = !this.told;
     if (!this.told) return;
-    const names = { dead: say('was dead for', '中断'), stored: say('acknowledged after', '确认用时'), got: say('delivered after', '送达用时') };
+    const names = { dead: say('was dead for', '中断'), written: say('written after', '写入于'), stored: say('acknowledged after', '确认用时'), got: say('delivered after', '送达用时') };
     box.querySelector('ol').replaceChildren(...this.events().map(({ what, name, ms }) => {
       const line = document.createElement('li'), time = document.createElement('span');
       const text = ms === undefined ? say('is dead', '已中断') : names[what];

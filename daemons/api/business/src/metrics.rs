@@ -63,6 +63,7 @@ pub struct LastAnswer(Arc<Mutex<Last>>);
 #[derive(Debug, Default)]
 enum Last {
     #[default]
+    NotAsked,
     Good,
     Misread(String),
     Missing,
@@ -88,6 +89,12 @@ impl LastAnswer {
     #[must_use]
     pub fn why(&self) -> Option<String> {
         if let Last::Misread(why) = &*self.0.lock() { Some(why.clone()) } else { None }
+    }
+
+    /// Whether this process has sent a request yet.
+    #[must_use]
+    pub fn was_asked(&self) -> bool {
+        !matches!(*self.0.lock(), Last::NotAsked)
     }
 
     /// Whether the last request got no answer.

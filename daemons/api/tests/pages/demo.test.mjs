@@ -258,6 +258,7 @@ test('a worker is left dead, and the last message tells of it', async (t) => {
   const told = await Promise.all(['worker.channel was dead for', 'acknowledged after', 'delivered after'].map((step) => seconds(story.getByText(step).locator('span'))));
   assert.equal(told[0], await seconds(back), 'one number for one death');
   assert.ok(told[1] > 4 && told[2] > 4, `${told}`);
+  assert.ok(await seconds(story.getByText('written after').locator('span')) < told[1]);
   await readable(page);
   assert.equal(await lost(page), '0');
 });

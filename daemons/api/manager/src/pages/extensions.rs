@@ -155,7 +155,8 @@ fn questions(pages: &Pages, v: &Visit) -> Vec<Question> {
     let hook = &config.before_send;
     let works = |last: &LastAnswer| match last.why() {
         Some(why) => Shown { class: "warn", text: t.question_misread(why) },
-        None => Shown { class: "", text: t.question_answered().to_owned() },
+        None if last.was_asked() => Shown { class: "", text: t.question_answered().to_owned() },
+        None => Shown { class: "", text: t.question_unknown().to_owned() },
     };
     let mut questions = Vec::new();
     if !hook.url.is_empty() {

@@ -72,7 +72,7 @@ impl LedgerRow {
     fn of(t: Lang, entry: Entry) -> Self {
         let plain = Action::Plain { text: (&*entry.what).into() };
         let what = sentences::html(entry.action.as_ref().unwrap_or(&plain), t);
-        Self { time: moment(entry.at_ms), who: entry.who, what, result: entry.result }
+        Self { time: moment(entry.at_ms), who: entry.who, what, result: t.quoted(&entry.result) }
     }
 }
 
@@ -247,5 +247,12 @@ mod tests {
         let is_none = |actor, kind| by_command(Lang::English, &event(actor, kind)).is_none();
         assert!(is_none("uid 0 pid 27 wkctl", "state"));
         assert!(is_none("ann, uid 0 pid 31 wk-api", "operation"), "the ledger has it already");
+    }
+
+    #[test]
+    fn results_are_shown_in_the_language_of_the_reader() {
+        let entry = || Entry { at_ms: 1, who: "ann".into(), what: String::new(), result: "5 dead letters".into(), action: None };
+        assert_eq!(LedgerRow::of(Lang::Chinese, entry()).result, "5 条死信");
+        assert_eq!(LedgerRow::of(Lang::English, entry()).result, "5 dead letters");
     }
 }

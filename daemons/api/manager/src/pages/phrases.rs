@@ -84,6 +84,13 @@ const PHRASES: &[(&str, &str)] = &[
         "an import has left channels closed for writing: {}. `wkctl import --stop` opens them",
         "导入后仍有频道禁止写入：{}。`wkctl import --stop` 可恢复写入",
     ),
+    // Results in the list of who did what.
+    ("refused", "已拒绝"),
+    ("refused; the log has {} more", "已拒绝；日志中还有 {} 条"),
+    ("messages: {}, lists: {}, devices: {}, conversations: {}", "消息：{}，名单：{}，设备：{}，会话：{}"),
+    ("{} dead letters", "{} 条死信"),
+    ("{} passed over", "已跳过 {} 条"),
+    ("no answer: the connection had ended", "没有应答：连接已断开"),
     // Webhooks.
     ("backend answered {}: only 200 counts", "后端返回 {}：只有 200 算成功"),
     (

@@ -74,6 +74,7 @@ texts! {
     question_send = "May this message be sent?", "这条消息可以发送吗？";
     question_members = "Who is a member? Who is a system account?", "谁是成员？谁是系统账号？";
     question_accounts = "Who is a system account?", "谁是系统账号？";
+    question_unknown = "no failure since the start", "启动以来没有失败";
     question_answered = "answers", "有响应";
     question_away = "does not answer", "无响应";
     question_misread(why) = "answers, but not as it must: {why}", "有响应，但格式不对：{why}";

@@ -1,5 +1,7 @@
 //! Requests of plugins to send and read messages.
 
+use std::time::Duration;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -7,6 +9,7 @@ use prost::Message as _;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use wk_proto::wkplugin as kit;
+use wk_telemetry::RateLimited;
 use wk_types::channel::person_parts;
 use wk_types::{ChannelType, SYSTEM_UID};
 
@@ -35,10 +38,14 @@ struct Sent {
 #[derive(Deserialize)]
 struct SentData {
     message_id: i64,
+    /// Reason code, if a rule, a hook or a plugin has refused the message.
+    reason: Option<u8>,
 }
 
+static REFUSED: RateLimited = RateLimited::every(Duration::from_secs(10));
+
 impl Outgoing {
-    /// Sends the message like a backend does. Returns its message id if it was stored.
+    /// Sends the message like a backend does. Returns its message id. COMPAT: plugins get an id for a refused message, too.
     pub(super) async fn send(&self, host: &Host) -> Result<i64, Refusal> {
         let request = json!({
             "header": {
@@ -53,7 +60,13 @@ impl Outgoing {
             "channel_type": self.channel_type,
             "payload": STANDARD.encode(&self.payload),
         });
-        host.node_api().post::<Sent>("/message/send", &request).await.map(|sent| sent.data.message_id)
+        let SentData { message_id, reason } = host.node_api().post::<Sent>("/message/send", &request).await?.data;
+        if let Some(reason) = reason
+            && let Some(suppressed) = REFUSED.pass()
+        {
+            tracing::warn!(reason, from_uid = self.from_uid, channel_id = self.channel_id, suppressed, "a message of a plugin was refused");
+        }
+        Ok(message_id)
     }
 }
 

@@ -238,7 +238,7 @@ async fn a_client_has_the_last_text_of_each_message_whichever_process_dies() -> 
         let mut ben = Person::login(&api, &node.ws().await?, "ben").await?;
         ben.open(("g", GROUP)).await?;
         let deaths = async {
-            for victim in ["worker.push@0", "api@0", "worker.channel@0", "cluster@0", "worker.user@0"] {
+            for victim in ["worker.push@0", "api@0", "worker.channel@0", "cluster@0", "worker.user@0", "gateway@0"] {
                 node.kill_and_wait(victim).await?;
             }
             anyhow::Ok(())

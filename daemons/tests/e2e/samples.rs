@@ -102,14 +102,15 @@ async fn phones_learn_of_the_printed_edits_from_the_printed_backend() -> anyhow:
         ids.push(api.must("/message/send", &message).await?["data"]["message_id"].to_string());
     }
     // A phone asks with the largest version in its table of extras.
-    let changes = async |version: &Value| {
+    let changes_for = async |uid: &str, version: &Value| {
         let asked = json!({"channel_id": "team", "channel_type": 2, "extra_version": version, "limit": 100}).to_string();
         let mut curl = Command::new("curl");
-        curl.args(["-sSf", "-H", "uid: ben", "-d", &asked]).arg(format!("http://{place}/message/extra/sync"));
+        curl.args(["-sSf", "-H", &format!("uid: {uid}"), "-d", &asked]).arg(format!("http://{place}/message/extra/sync"));
         let done = curl.stdin(Stdio::null()).output().await?;
         ensure!(done.status.success(), "{done:?}\n{}", node.story());
         anyhow::Ok(serde_json::from_slice::<Vec<Value>>(&done.stdout)?)
     };
+    let changes = async |version: &Value| changes_for("ben", version).await;
     ensure!(changes(&json!(0)).await?.is_empty());
 
     let (command, id) = (typed("sh", "/message/update")?, "2134882005774475264");
@@ -125,6 +126,10 @@ async fn phones_learn_of_the_printed_edits_from_the_printed_backend() -> anyhow:
     ensure!(second.len() == 1 && second[0]["message_id_str"] == ids[1] && second[0]["revoker"] == "ann", "{second:?}");
     ensure!(changes(&second[0]["extra_version"]).await?.is_empty());
     ensure!(changes(&json!(0)).await? == [first, second].concat(), "a new phone gets all changes");
+
+    edit(&api, "ann", ("team", 2), &ids[0], 1, &json!(["no object"])).await?;
+    ensure!(changes(&json!(0)).await?.len() == 2, "one odd payload hides no other change");
+    ensure!(changes_for("eve", &json!(0)).await.is_err(), "a stranger gets nothing");
     Ok(())
 }
 

@@ -16,8 +16,10 @@ const samples = (language) => [...guide.matchAll(new RegExp(`^\`\`\`${language}\
 let node;
 let folder = '';
 let site = '';
-/** @type {import('node:child_process').ChildProcess} */
-let backend;
+/** The same app with the SDK 1.3.5. */
+let olderSite = '';
+/** @type {import('node:child_process').ChildProcess[]} */
+const backends = [];
 
 /** A sample with the addresses of this test. */
 function placed(text) {
@@ -29,20 +31,28 @@ before(async () => {
   const [settings] = samples('yaml');
   node = await Node.start(`\n${settings.replace(/^ +addr:.*\n/m, '')}`);
   folder = mkdtempSync(join(tmpdir(), 'wka'));
-  const [port] = await freePorts(1);
-  site = `127.0.0.1:${port}`;
-  const [server, ...app] = samples('js');
-  assert.match(server, /listen\(8080, /);
-  const files = { 'backend.mjs': server.replace('8080', String(port)), 'index.html': samples('html')[0], 'app.js': `${placed(app.join('\n'))}\nglobalThis.app = { messages, readers };\n` };
-  for (const [name, text] of Object.entries(files)) writeFileSync(join(folder, name), text);
-  mkdirSync(join(folder, 'node_modules'));
-  symlinkSync(join(process.env.WK_SDK_DIR, 'node_modules/wukongimjssdk-next'), join(folder, 'node_modules/wukongimjssdk'));
-  backend = spawn(process.execPath, ['backend.mjs'], { cwd: folder, stdio: ['ignore', 'inherit', 'inherit'] });
-  await until(async () => (await fetch(`http://${site}/`)).ok, 'the backend');
+  const app = samples('js').slice(1, -1);
+  site = await serve('wukongimjssdk-next', app.join('\n'));
+  const withoutEdits = app.filter((step) => !step.includes('updateMessage')).join('\n');
+  olderSite = await serve('wukongimjssdk', withoutEdits.replace(/^installMessageEditing.*$/m, () => samples('js').at(-1)));
 });
 
+/** Starts the backend of the guide with this package of the SDK and this `app.js`. Returns its address. */
+async function serve(sdk, app) {
+  const [cwd, [port], [server]] = [join(folder, sdk), await freePorts(1), samples('js')];
+  assert.match(server, /listen\(8080, /);
+  mkdirSync(join(cwd, 'node_modules'), { recursive: true });
+  symlinkSync(join(process.env.WK_SDK_DIR, 'node_modules', sdk), join(cwd, 'node_modules/wukongimjssdk'));
+  writeFileSync(join(cwd, 'backend.mjs'), server.replace('8080', String(port)));
+  writeFileSync(join(cwd, 'index.html'), samples('html')[0]);
+  writeFileSync(join(cwd, 'app.js'), `${placed(app)}\nglobalThis.app = { messages, readers, sdk };\n`);
+  backends.push(spawn(process.execPath, ['backend.mjs'], { cwd, stdio: ['ignore', 'inherit', 'inherit'] }));
+  await until(async () => (await fetch(`http://127.0.0.1:${port}/`)).ok, 'the backend');
+  return `127.0.0.1:${port}`;
+}
+
 after(async () => {
-  backend?.kill();
+  for (const backend of backends) backend.kill();
   await closeBrowser();
   await node?.stop();
   if (folder) rmSync(folder, { recursive: true, force: true });
@@ -51,9 +61,9 @@ after(async () => {
 /** Types a command of the guide, and returns what it prints. */
 const type = (command) => execFileSync('sh', ['-ec', `api=http://${node.api}\n${placed(command)}`], { encoding: 'utf8', stdio: ['ignore', 'pipe', 'pipe'] });
 
-async function person(t, name, eyes = {}) {
-  const page = await look(t, { also: [node.ws, node.clients], expects: /WebSocket|Failed to load/, ...eyes });
-  await page.goto(`http://${site}/?user=${name}`);
+async function person(t, name, at = site) {
+  const page = await look(t, { also: [node.ws, node.clients], expects: /WebSocket|Failed to load/ });
+  await page.goto(`http://${at}/?user=${name}`);
   await page.waitForFunction(() => globalThis.app);
   return page;
 }
@@ -98,12 +108,19 @@ test('two people chat, edit and recall with the published SDK and a backend that
   await write(ann, 'back again');
   await line(ben, 'messages', 'ann: back again').waitFor();
   assert.equal(await ben.locator('#messages li', { hasText: 'back again' }).count(), 1);
+
+  // Ben is away while Ann writes more than one page.
+  await ben.evaluate(() => globalThis.app.sdk.disconnect());
+  for (let n = 0; n < 105; n += 1) await node.message('ann', 'ben', 1, `missed ${n}.`);
+  await ben.evaluate(() => globalThis.app.sdk.connect());
+  await line(ben, 'messages', 'missed 104.').waitFor();
+  assert.equal(await ben.locator('#messages li', { hasText: 'missed' }).count(), 105);
 });
 
 test('a group has old pages, new members and an assistant', async (t) => {
   const [make, grow, answer] = samples('sh');
   type(make);
-  const [ann, eve] = [await person(t, 'ann'), await person(t, 'eve')];
+  const [ann, eve, older] = [await person(t, 'ann'), await person(t, 'eve'), await person(t, 'ann', olderSite)];
   for (let n = 0; n < 40; n += 1) await node.message('ben', 'team', 2, `note ${n}.`);
   await open(ann, 'team');
   await line(ann, 'messages', 'note 39.').waitFor();
@@ -113,6 +130,9 @@ test('a group has old pages, new members and an assistant', async (t) => {
   await ann.click('#older');
   assert.equal(await ann.locator('#messages li').count(), 41);
 
+  await open(older, 'team');
+  await line(older, 'messages', 'note 39.').waitFor();
+
   type(grow);
   // The answer as it is typed: first without the commands after its first words.
   const rest = answer.indexOf('\n', answer.indexOf('It is')) + 1;
@@ -120,6 +140,12 @@ test('a group has old pages, new members and an assistant', async (t) => {
   await line(ann, 'messages', /^bot: It is $/).waitFor();
   type(answer.slice(answer.indexOf('event='), answer.indexOf('\n', answer.indexOf('event=')) + 1) + answer.slice(rest));
   await line(ann, 'messages', /^bot: It is noon\.$/).waitFor();
+  // The SDK 1.3.5 shows the text once, as it grows and from the history.
+  await line(older, 'messages', /^bot: It is noon\.$/).waitFor();
+  await older.reload();
+  await open(older, 'team');
+  await line(older, 'messages', /^bot: It is noon\.$/).waitFor();
+  assert.equal(await older.locator('#messages li', { hasText: 'noon' }).count(), 1);
   await line(eve, 'chats', 'team: It is noon.').waitFor();
   await open(eve, 'team');
   await line(eve, 'messages', /^bot: It is noon\.$/).waitFor();

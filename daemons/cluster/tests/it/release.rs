@@ -1,4 +1,4 @@
-//! A folder that the first release wrote, cut off in the middle of its work: it opens whole, and gets what is new when its time has come.
+//! Data folders of earlier releases open without loss, and get new features later. That of the first release was cut off in the middle of its work.
 
 use std::path::Path;
 use std::time::Duration;
@@ -109,5 +109,32 @@ async fn a_folder_of_the_first_release_opens_whole_and_can_go_back_for_a_while()
     assert_eq!((head.own, head.first), (head.last, 1));
     let edited = client.edit(edit).await.unwrap();
     assert_eq!((edited.result(), edited.version), (pb::EditResult::Done, 1));
+    node.close().await;
+}
+
+#[tokio::test]
+async fn a_folder_of_release_0_2_opens_whole_and_gets_its_first_edit() {
+    let folder = tempfile::tempdir().unwrap();
+    copy(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2-features-5"), folder.path());
+    let grown = Config { node: wk_types::NodeId(251), ..config(folder.path(), 2) };
+    let read = pb::ReadRequest { channel: Some(group("team")), first: 0, last: 0, limit: 1_000, newest: false };
+    let edit = pb::EditRequest { channel: Some(group("team")), message_seq: 301, payload: (&b"edited"[..]).into(), ..Default::default() };
+
+    let node = Node::open_with(folder.path(), &Config { raise_after: Duration::from_secs(3600), ..grown.clone() }).await.unwrap();
+    let mut client = Client::connect(&node.socket).await;
+    let before = client.read(read.clone()).await.records;
+    assert_eq!(client.edit(edit.clone()).await.unwrap_err().code(), Code::NotReady, "release 0.2 could not read an edit");
+    drop(client);
+    node.close().await;
+
+    let node = Node::open_with(folder.path(), &grown).await.unwrap();
+    wk_testkit::until("features for edits", async || Ok((node.features() >= features::EDITS).then_some(()))).await.unwrap();
+    let mut client = Client::connect(&node.socket).await;
+    assert_eq!(client.edit(edit).await.unwrap().version, 1);
+    let after = client.read(read).await.records;
+    let (before, after) = (Stored::read_all(&before).unwrap(), Stored::read_all(&after).unwrap());
+    assert_eq!((before.len(), after.len()), (300, 300));
+    let changed: Vec<_> = before.iter().zip(&after).filter(|(old, new)| old.message != new.message).map(|(_, new)| new).collect();
+    assert!(matches!(changed[..], [new] if new.message_seq == 301 && new.message.payload == b"edited"), "{changed:?}");
     node.close().await;
 }

@@ -18,7 +18,7 @@ struct Span {
     end: usize,
 }
 
-/// Row changes of one step of a state machine, in any column families. Of several changes to one key the last one counts.
+/// Row changes of one step of a state machine, in any column families. If a key is changed several times, the last change wins.
 ///
 /// Keys and values are copied into one buffer, so that a row needs no allocation of its own.
 #[derive(Debug, Clone, Default)]
@@ -41,7 +41,7 @@ impl Batch {
         self.ops.push(Op::Put { cf, key, value });
     }
 
-    /// Removes a row. A missing row is no error.
+    /// Removes a row. A missing row is not an error.
     pub fn delete(&mut self, cf: Cf, key: impl AsRef<[u8]>) {
         let key = self.keep(key.as_ref());
         self.ops.push(Op::Delete { cf, key });
@@ -54,7 +54,7 @@ impl Batch {
         self.ops.push(Op::DeleteRange { cf, from, to });
     }
 
-    /// Records that a row of this list was added or removed, or has another position in the list.
+    /// Records that a row of this list was added or removed, or has moved within the list.
     pub fn touch(&mut self, listed: Listed, bucket: Bucket) {
         self.touched.push((listed, bucket));
     }

@@ -53,15 +53,16 @@ struct Inner {
     changes: Changes,
     /// Options for writing table files, in the order of [`Cf::ALL`].
     tables: Vec<rocksdb::Options>,
-    /// [`DataStats::files_bytes`] at the last request.
+    /// [`DataStats::files_bytes`] at the last call of [`DataDb::stats`].
     files: AtomicU64,
-    /// Size of the copies that are not installed yet. Unit: bytes.
+    /// Size of the copies of groups that were received from other nodes but are not installed yet. Unit: bytes.
     staged: AtomicU64,
     /// Disk space for copies.
     room: room::Room,
     /// Locked for reading while the rows of a group are replaced.
     installs: RwLock<()>,
-    /// Held during a flush. Each flush begins new write buffers in all column families, and if several wait, RocksDB slows down all writes.
+    /// Held during a flush. Each flush starts new write buffers in all column families. If several buffers wait to be flushed, RocksDB slows down all
+    /// writes.
     flushing: Mutex<()>,
 }
 
@@ -110,7 +111,8 @@ impl DataDb {
         Ok(this)
     }
 
-    /// Compares the key format of the database with that of this program. A new database gets the row with its first flush.
+    /// Compares the key format of the database with that of this program. In a new database, writes the format row, which is durable after the first
+    /// flush.
     fn check_format(&self) -> Result<(), OpenError> {
         let engine = |error: StoreError| engine_error(&self.inner.path, &error);
         let key = keys::format();
@@ -130,8 +132,8 @@ impl DataDb {
         }
     }
 
-    /// The same database for threads that must not wait. Reads of rows that are only on disk, and of ranges above [`IN_MEMORY_BYTES_MAX`](crate::limits::IN_MEMORY_BYTES_MAX), fail with
-    /// [`StoreError::NotInMemory`].
+    /// Returns a handle for threads that must not block. Reads of rows that are only on disk, and of ranges larger than
+    /// [`IN_MEMORY_BYTES_MAX`](crate::limits::IN_MEMORY_BYTES_MAX), fail with [`StoreError::NotInMemory`].
     pub fn in_memory(&self) -> Self {
         Self { only_memory: true, ..self.clone() }
     }
@@ -156,21 +158,21 @@ impl DataDb {
             }
         }
         if has_range {
-            // Once for all ranges, because this changes a million counters. A copy of a group replaces a range for each bucket.
+            // Call this only once per batch, because it increments a million counters, and installing a copy of a group removes one range per bucket.
             self.inner.changes.changed(None);
         }
         Ok(())
     }
 
-    /// Counter that grows whenever the row with this key in [`Cf::Chan`] changes. If it is read before the row, a later comparison shows whether the row
-    /// is still current.
+    /// Counter that grows whenever the row with this key in [`Cf::Chan`] changes. Read the counter before the row: the row is current as long as the
+    /// counter is unchanged.
     #[must_use]
     pub fn version(&self, channel: &[u8]) -> u32 {
         self.inner.changes.version(channel)
     }
 
-    /// Counter that grows whenever a row of a list is added, removed or moved in a bucket. If it is read before the rows, a later comparison shows
-    /// whether they are still current.
+    /// Counter that grows whenever a row of a list is added, removed or moved in a bucket. Read the counter before the rows: they are current as long
+    /// as the counter is unchanged.
     pub fn changes(&self, listed: Listed, bucket: Bucket) -> u64 {
         self.inner.changes.count(listed, bucket)
     }
@@ -202,7 +204,7 @@ impl DataDb {
     }
 
     /// Copies the database to the folder `path`, which must not exist, on the same disk. The copy has all earlier writes. Table files never change,
-    /// so both databases share them. The copy needs disk space only for files that are later removed here. Blocks until the data are on disk.
+    /// so both databases share them. The copy needs disk space only for files that this database removes later. Blocks until the data are on disk.
     ///
     /// # Errors
     /// [`StoreError::Flush`]. There is no copy then.
@@ -224,8 +226,8 @@ impl DataDb {
         repaired.map_err(|error| OpenError::Engine { path: path.into(), source: error.into() })
     }
 
-    /// Records that messages of a channel below `first` were removed, after the batch that does so was written. From the next flush on, compactions
-    /// drop their index rows.
+    /// Records that the messages of a channel below sequence `first` were removed. Call it after writing the batch that removes them. From the next
+    /// flush on, compactions drop their index rows.
     pub fn trimmed(&self, bucket: Bucket, channel: ChannelNumber, first: u64) {
         self.inner.garbage.below(bucket, channel, first);
     }
@@ -267,8 +269,8 @@ impl DataDb {
         }
     }
 
-    /// Size of the files at the last call of [`DataDb::stats`], and of received copies that are not installed yet. It shows how far a new node has
-    /// copied the data. Never blocks. Unit: bytes.
+    /// Size of the files at the last call of [`DataDb::stats`], plus the size of received copies that are not installed yet. Shows the progress of a
+    /// new node that copies the data. Never blocks. Unit: bytes.
     pub fn arrived_bytes(&self) -> u64 {
         self.inner.files.load(Ordering::Relaxed) + self.inner.staged.load(Ordering::Relaxed)
     }

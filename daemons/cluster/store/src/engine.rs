@@ -149,7 +149,7 @@ fn near_bytes(cf: Cf) -> usize {
 }
 
 /// Creates options with which the memtable remembers the last insert position for each prefix of `bytes`. Sequential inserts of a channel or group
-/// then begin there, instead of searching the whole list, which causes a cache miss at every level.
+/// then start at that position. A search of the whole skip list would cause a cache miss at every level.
 fn family_near(bytes: usize) -> DbOptions {
     let hint = format!("memtable_insert_with_hint_prefix_extractor=rocksdb.CappedPrefix.{bytes}");
     // Only the number in this constant text varies, and the version of RocksDB is fixed, so this cannot fail.

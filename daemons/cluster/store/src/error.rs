@@ -40,7 +40,7 @@ pub enum OpenError {
     #[error("raft log in {}: {what}. Restore the folder; or, if it is lost for good, start once with `storage.acceptLogLoss: {accept}`: messages that only the log had are gone then", folder.display())]
     Loss {
         folder: PathBuf,
-        /// Missing data, with their place.
+        /// Description and position of the missing data.
         what: String,
         /// Value of [`crate::Options::accepted_loss`] that accepts this loss.
         accept: String,

@@ -1,5 +1,5 @@
-//! Drops index rows of removed messages. To find them at the removal, the message would have to be read, so a later compaction drops them instead.
-//! Readers always check the first sequence number of a channel before they use an index row, so leftover rows do no harm.
+//! Drops index rows of removed messages. Finding these rows during the removal would require reading each message, so a later compaction drops them
+//! instead. Readers always check the first sequence number of a channel before they use an index row, so leftover rows do no harm.
 
 use std::collections::HashMap;
 use std::ffi::CStr;
@@ -16,7 +16,7 @@ use wk_types::Bucket;
 /// First kept sequence number of each trimmed channel. Each entry takes 24 bytes.
 type FirstKept = HashMap<(Bucket, ChannelNumber), u64>;
 
-/// Shared knowledge of trimmed channels. Cheap to clone.
+/// Shared record of *trimmed* channels: those whose oldest messages were removed. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Garbage(Arc<Shared>);
 
@@ -25,7 +25,7 @@ struct Shared {
     /// Trimmed channels as of the last flush. After a crash the log is replayed from there, so the index rows of messages that were trimmed later are
     /// still needed.
     flushed: Mutex<Arc<FirstKept>>,
-    /// Channels that were trimmed since then.
+    /// Channels that were trimmed since the last flush.
     fresh: Mutex<Vec<((Bucket, ChannelNumber), u64)>>,
 }
 

@@ -1,7 +1,7 @@
 //! Formats of all keys in both databases (`docs/storage.md` §1).
 //!
 //! All integers are big endian and of fixed width, and come first, so that keys are sorted by their fields. Each data key begins with the bucket. So
-//! the data of a shard are a few contiguous ranges, as snapshots, moves and backups need them. No key contains a node id. Golden vectors:
+//! the data of a shard are a few contiguous ranges, which snapshots, moves and backups require. No key contains a node id. Golden vectors:
 //! `testdata/keys/v2`. In format 1 the key by client number had no payload hash. No release wrote format 1, so such a database is refused.
 
 use wk_types::Bucket;
@@ -54,7 +54,7 @@ pub enum SysKind {
     Format = 0,
     /// Applied log id and membership of a group.
     Applied = 1,
-    /// Next channel number of a channel group, or the lock clock of a slot group.
+    /// Next channel number of a channel group.
     Allocator = 2,
     /// Saved cursors of a group's journal consumers.
     Cursors = 3,
@@ -169,15 +169,16 @@ pub fn idx_own(bucket: Bucket, channel: ChannelNumber, sender: u64) -> [u8; 19] 
     key
 }
 
-/// Key of the index row for sequence numbers without a message. `seq`: the last of them. The value says whether the row also covers numbers before it.
+/// Key of the index row for sequence numbers without a message. `seq`: the last sequence number that the row covers. The value shows whether the row
+/// also covers earlier numbers.
 pub fn idx_gone(bucket: Bucket, channel: ChannelNumber, seq: u64) -> [u8; 19] {
     let mut key = [0; 19];
     Writer(&mut key).u16(bucket.index()).u8(IDX_GONE).u64(channel.0).u64(seq);
     key
 }
 
-/// Key of the index row that leads from the time of the last edit to the sequence number. Each edited message has one. Time: ms since 1970, different
-/// for each message of the channel.
+/// Key of the index row that maps the time of a message's last edit to its sequence number. Each edited message has one such row. `time_ms` is in ms
+/// since 1970, and differs for each message of the channel.
 pub fn idx_edited(bucket: Bucket, channel: ChannelNumber, time_ms: i64) -> [u8; 19] {
     let mut key = [0; 19];
     Writer(&mut key).u16(bucket.index()).u8(IDX_EDITED).u64(channel.0).u64(time_ms.cast_unsigned());
@@ -201,7 +202,7 @@ pub(crate) struct RowOf {
     pub(crate) seq: u64,
 }
 
-/// Finds the message to which an index row belongs. `None`: it belongs to a user, or cannot be decoded.
+/// Finds the message to which an index row belongs. `None`: the row belongs to a sender rather than to a message, or cannot be decoded.
 pub(crate) fn row_of(key: &[u8], value: &[u8]) -> Option<RowOf> {
     let mut value = Reader(value);
     let (bucket, channel, seq) = match idx_decode(key)? {

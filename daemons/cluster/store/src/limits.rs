@@ -22,7 +22,7 @@ pub const RAFT_WRITE_BUFFER_BYTES: usize = 128 << 20;
 pub const RAFT_WRITE_BUFFERS: i32 = 3;
 /// Size of a write buffer of each column family in `datadb`. Unit: bytes.
 pub const DATA_WRITE_BUFFER_BYTES: usize = 64 << 20;
-/// Size of the rows that one range may read from memory on a thread that must not wait. Copying more would hold up the messages there. Unit: bytes.
+/// Maximum size of one range read on a thread that must not block. Copying more would delay the messages that this thread handles. Unit: bytes.
 pub const IN_MEMORY_BYTES_MAX: usize = 256 << 10;
 /// Number of write buffers of a column family in `datadb` at which writes stall.
 pub const DATA_WRITE_BUFFERS: i32 = 4;
@@ -36,8 +36,8 @@ pub const RAFT_CACHE_BYTES: usize = 32 << 20;
 pub const FILES_PER_OPENING_THREAD: usize = 32;
 /// Maximum number of threads that open table files. Source: default of RocksDB.
 pub const OPENING_THREADS_MAX: i32 = 16;
-/// Rate limit for flushes and compactions of `datadb`. RocksDB lowers the actual rate to as little as a twentieth while that is enough, so that log
-/// syncs have the disk. Unit: bytes per second.
+/// Rate limit for flushes and compactions of `datadb`. When there is little work, RocksDB lowers the actual rate to as little as a twentieth, which
+/// leaves the disk free for log syncs. Unit: bytes per second.
 pub const BACKGROUND_BYTES_PER_S: i64 = 256 << 20;
 /// Minimum and maximum number of threads for flushes and compactions.
 pub const BACKGROUND_JOBS: (i32, i32) = (2, 8);
@@ -46,8 +46,8 @@ pub const BACKGROUND_JOBS: (i32, i32) = (2, 8);
 pub const WRITE_BYTES_PER_S_MIN: u64 = 4 << 20;
 /// Size of the writes to `datadb` after which a flush is requested. Unit: bytes.
 pub const FLUSH_BYTES: u64 = 64 << 20;
-/// Number of unflushed bytes that each removed range of messages adds to the count. Every read of a message checks the ranges in memory, so a flush
-/// should come before there are many. Unit: bytes.
+/// Each removed range of messages counts as this many unflushed bytes. Every read of a message checks all range tombstones in memory, so a flush
+/// should happen before many accumulate. Unit: bytes.
 pub const RANGE_BYTES: u64 = FLUSH_BYTES / 2048;
 /// Size of one frame with rows of a copy. Unit: bytes.
 pub const COPY_FRAME_BYTES: usize = 256 << 10;
@@ -59,12 +59,12 @@ pub const COPY_TABLE_BYTES: usize = 256 << 20;
 pub const COPY_AGAIN_AFTER: Duration = Duration::from_secs(300);
 /// Number of table files of a copy that are installed together.
 pub const COPY_TABLES_AT_ONCE: usize = 4;
-/// A copy waits while a column family has more new files than this. From 20 new files on RocksDB slows down writes, and two copies may add files in
-/// parallel.
+/// The installation of a copy waits while a column family has more level-0 files than this. RocksDB slows down writes at 20 such files, and two
+/// copies may add files in parallel.
 pub const COPY_ROOM_FILES: u64 = 12;
-/// Longest time that a copy waits for fewer new files. Then it is installed anyway, because slow writes are better than no copy.
+/// Longest time that a copy waits for the number of level-0 files to drop. Then it is installed anyway, because slow writes are better than no copy.
 pub const COPY_ROOM_WITHIN: Duration = Duration::from_secs(60);
-/// Interval at which a waiting copy checks the number of new files.
+/// Interval at which a waiting copy checks the number of level-0 files.
 pub const COPY_ROOM_EVERY: Duration = Duration::from_millis(100);
 
 const _: () = assert!(WRITER_BATCH_BYTES_MAX <= WRITER_QUEUE_BYTES_MAX, "a full batch must fit the queue");

@@ -27,8 +27,8 @@ impl Listed {
     pub const ALL: [Self; 5] = [Self::Logs, Self::Users, Self::Devices, Self::Settings, Self::Barred];
 }
 
-/// Change counters for the rows of channels: number of parts, and number of counters in each part. Channels may share a counter. Then readers only
-/// read more often than needed.
+/// Change counters for the rows of channels: number of parts, and number of counters in each part. Channels may share a counter. This is harmless: it
+/// only causes extra reads.
 const VERSIONS: (usize, usize) = (1 << 10, 1 << 10);
 
 /// Changes since the database was opened.
@@ -37,7 +37,7 @@ pub(crate) struct Changes {
     counts: Vec<AtomicU64>,
     /// Time of the newest message. Unit: ms since 1970.
     written_ms: Vec<AtomicI64>,
-    /// Number of changes of channels, by a checksum of the key. Wraps after 2^32 changes. Each part gets memory at its first use.
+    /// Number of changes of channels, by a checksum of the key. Wraps after 2^32 changes. Each part is allocated on first use.
     versions: Vec<OnceLock<Vec<AtomicU32>>>,
 }
 

@@ -17,8 +17,8 @@ pub enum MetaTag {
     Purged = 3,
     /// Known defects of this node's copy of the group.
     Mark = 4,
-    /// Only for group 0: a time after those in all existing message ids. After a downgrade, the earlier release creates new ids from this time on.
-    /// Unit: ms since 1970.
+    /// Only for group 0: a time later than the timestamp of every existing message id. After a downgrade, the earlier release creates new ids from
+    /// this time on. Unit: ms since 1970.
     IdCeiling = 16,
     /// Only for group 0: leases of processes that create message ids.
     IdLanes = 17,
@@ -98,7 +98,7 @@ pub trait LogBackend: Send + Sync + std::fmt::Debug + 'static {
     /// [`StoreError::Write`], [`StoreError::Sync`]: the outcome is unknown, and the process must end.
     fn write(&self, writes: &[&LogWrite], durability: Durability) -> Result<(), StoreError>;
 
-    /// Entries with `from <= index < to`, in order. Returns at least one if there is any, then up to `bytes_max`.
+    /// Entries with `from <= index < to`, in order. Their total size is at most `bytes_max`, but the first entry is always returned.
     ///
     /// # Errors
     /// [`StoreError::Read`].

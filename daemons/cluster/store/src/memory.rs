@@ -1,7 +1,7 @@
 //! In-memory log database for tests. In a simulated crash it loses data that were not synced.
 //!
-//! Reads see all writes. [`MemoryLog::crash`] returns the log that a restarted process would find: all synced data, and the first unsynced batches,
-//! as many as the caller wants, because a real device keeps a prefix.
+//! Reads see all writes. [`MemoryLog::crash`] returns the log that a restarted process would find: all synced data, plus as many of the oldest
+//! unsynced batches as the caller chooses. A real device also keeps a prefix of the unsynced writes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -16,7 +16,8 @@ pub struct Options {
     pub background_bytes_per_s: i64,
     /// Disk space that copies of groups leave free for `datadb`. Unit: bytes.
     pub disk_reserve_bytes: u64,
-    /// Loss of a part of the raft log that the operator accepts: the value in [`crate::OpenError::Loss`]. Empty: none.
+    /// Names the part of the raft log whose loss the operator accepts, with the `accept` value of [`crate::OpenError::Loss`]. Empty: no loss is
+    /// accepted.
     pub accepted_loss: String,
     /// Fault injection. [`NoFaults`] outside of tests.
     pub faults: Arc<dyn Faults>,

@@ -185,7 +185,7 @@ impl LogBackend for RaftDb {
         Ok(row.map(|row| Bytes::copy_from_slice(&row)))
     }
 
-    /// The estimate is complete after opening the database, because all entries are in files then.
+    /// The estimate covers only table files. It is complete right after the database is opened, because all entries are in files then.
     fn bytes(&self, group: GroupId, from: u64) -> u64 {
         let (from, to) = (keys::log(group, from), keys::log(group, u64::MAX));
         self.inner.db.get_approximate_sizes_cf(self.family(engine::LOG), &[rocksdb::Range::new(&from, &to)]).into_iter().sum()

@@ -1,5 +1,5 @@
-//! Opens `raftdb` after a crash. An incomplete record at the end, as after a power failure, is removed. Any other missing data need a decision of the
-//! operator.
+//! Opens `raftdb` after a crash. An incomplete record at the end, as after a power failure, is removed. If any other data are missing, the operator
+//! must decide what to do.
 //!
 //! [`crate::wal`] checks the files. This module acts on the result, and lets RocksDB replay the rest in its strictest mode. RocksDB stores the size
 //! of each closed log file in its manifest, so it also refuses missing or shortened files.
@@ -15,9 +15,9 @@ use crate::error::OpenError;
 use crate::options::Options;
 use crate::wal::{self, Fault, LogPlace, Look};
 
-/// Value that accepts the loss of the whole log. Other values of [`Options::accepted_loss`] name a place in it.
+/// Value that accepts the loss of the whole log. Other values of [`Options::accepted_loss`] name a position in the log.
 const EVERYTHING: &str = "everything";
-/// File name extension of log files that were given up. RocksDB ignores unknown names.
+/// File name extension of log files that were set aside after an accepted loss. RocksDB ignores unknown names.
 const GIVEN_UP: &str = "lost";
 
 /// Whether the folder `path` has a log. An open database always has a log file.
@@ -25,7 +25,7 @@ pub(crate) fn has_log(path: &Path) -> bool {
     path.join("CURRENT").exists() && wal::files(path).is_ok_and(|files| !files.is_empty())
 }
 
-/// Creates the error for a log that is missing completely, or from an unknown place on.
+/// Creates the error for a log that is missing completely, or ends early at an unknown position.
 pub(crate) fn missing(path: &Path, what: String) -> OpenError {
     OpenError::Loss { folder: path.into(), what, accept: EVERYTHING.into() }
 }
@@ -115,7 +115,7 @@ fn without_missing(path: &Path, options: &Options, error: &rocksdb::Error) -> Re
     open_strict(path, options, Mended::GivenUp).map_err(|error| refused(path, error))
 }
 
-/// Gives up the log from `place` on, if the operator has accepted exactly this place.
+/// Discards the log from `place` on, if the operator has accepted a loss at exactly this position.
 fn accept(path: &Path, options: &Options, place: LogPlace, what: String) -> Result<(), OpenError> {
     if options.accepted_loss != place.to_string() {
         let accept = place.to_string();
@@ -132,7 +132,7 @@ fn cut(file: &Path, at: u64) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Renames the log files from `place` on. The newest come first, so that the place can still be found if this is interrupted.
+/// Renames the log files from `place` on. The newest file is renamed first, so that the next start still finds the damage if this is interrupted.
 fn give_up(folder: &Path, place: &LogPlace) -> io::Result<()> {
     let damaged = folder.join(&place.file);
     let files = wal::files(folder)?;

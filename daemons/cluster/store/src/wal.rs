@@ -1,7 +1,7 @@
 //! Checks the write-ahead log of `raftdb` on disk, before RocksDB replays it.
 //!
-//! RocksDB alone cannot be trusted with this. In every recovery mode it treats zeros as padding of a block, and continues after them. Depending on
-//! the mode, it either refuses all other damage, even an incomplete end after a power failure, or it silently drops the damaged record with everything
+//! The checks of RocksDB are not sufficient. In every recovery mode it treats zeros as padding of a block, and continues after them. Depending on the
+//! mode, it either refuses all other damage, even an incomplete end after a power failure, or it silently drops the damaged record with everything
 //! after it.
 //!
 //! The writer syncs each batch before it writes the next one, so a power failure can only damage the last record. If another record follows a broken
@@ -138,7 +138,7 @@ fn newer(files: &[PathBuf]) -> io::Result<Option<String>> {
     Ok(None)
 }
 
-/// Reason why a check has ended.
+/// Reason why a check stopped before the end of the file.
 #[derive(Debug)]
 enum Broken {
     /// The device returns an error.
@@ -286,7 +286,7 @@ impl Log {
     fn record_from(&mut self, mut at: u64) -> Option<u64> {
         while at < self.len {
             let end = block_end(at);
-            // A plausible header leads to the next fragment, whatever its payload is.
+            // A plausible header gives the start of the next fragment, even if the payload is damaged.
             while at < end.min(self.len)
                 && let Ok(fragment) = self.fragment(at)
             {

@@ -1,7 +1,7 @@
 //! Group-commit thread of the log database (`docs/storage.md` §2).
 //!
 //! The thread takes all queued items, up to the limits of a batch, writes and syncs them together, and then runs the callbacks. Synced items do not
-//! wait for a timer: new ones collect while the current batch is synced. Lazy items are written with the next synced one, or after at most
+//! wait for a timer: new items accumulate while the current batch is synced. Lazy items are written with the next synced one, or after at most
 //! [`WRITER_LAZY_MAX`] with a sync of their own. So all batches on disk except the last one are complete. A broken batch that is followed by another
 //! one means damage, not a power failure (`wal.rs`).
 //!

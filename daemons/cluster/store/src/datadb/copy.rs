@@ -1,9 +1,9 @@
-//! Copies of a group: how its rows are sent to another node, and replace the old ones there (`docs/storage.md` §3).
+//! Sends all rows of a raft group to another node, where this *copy* replaces the old rows (`docs/storage.md` §3).
 //!
 //! A small copy stays in memory, and is installed as one batch. A larger one is written to table files in a folder of its own, and installed in
 //! steps: a mark records that the group is being replaced, the old rows are removed, and the files are added. The last batch writes the applied
 //! record and removes the mark. If the process ends in between, [`GroupRows::resume`] finds the mark and repeats these steps. The files are kept
-//! until then.
+//! until the mark is removed.
 
 use std::fs;
 use std::io;
@@ -52,13 +52,13 @@ struct GroupRanges {
     kept_max: usize,
 }
 
-/// All rows of one group, except its applied record. Cheap to clone.
+/// All rows of one group, except its *applied record*: the row with the last applied log id and the membership. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct GroupRows {
     place: Arc<GroupRanges>,
 }
 
-/// Received rows of another node that will replace those of a group. They are removed when this value is dropped.
+/// Rows received from another node that will replace the local rows of a group. They are removed when this value is dropped.
 #[derive(Debug, Default)]
 pub struct Staged {
     kept: Vec<u8>,
@@ -71,7 +71,7 @@ struct Folder {
     db: DataDb,
     path: PathBuf,
     bytes: u64,
-    /// Whether a mark names the folder. Then it must be kept when the process ends.
+    /// Whether a [`Mark`] refers to the folder. If so, the folder must be kept when the process ends.
     marked: bool,
 }
 
@@ -161,15 +161,15 @@ const fn number(cf: Cf) -> u8 {
 }
 
 impl GroupRows {
-    /// Creates the value for the rows in these ranges. `buckets`: buckets to which the rows belong.
+    /// Describes a group by the key ranges of its rows. `buckets`: buckets to which the rows belong.
     pub fn new(db: &DataDb, group: GroupId, ranges: impl IntoIterator<Item = (Cf, Vec<u8>, Vec<u8>)>, buckets: Vec<Bucket>) -> Self {
         let mut spans: Vec<Span> = ranges.into_iter().map(|(cf, from, to)| Span { cf, from, to }).collect();
         spans.sort_by(|a, b| (number(a.cf), &a.from).cmp(&(number(b.cf), &b.from)));
         Self { place: Arc::new(GroupRanges { db: db.clone(), group, spans, buckets, kept_max: COPY_KEPT_BYTES_MAX }) }
     }
 
-    /// Passes all rows to `frame`, in order, as they are at this moment, and returns the applied record of the group. If `frame` returns `false`,
-    /// this stops, and returns `None`. Writes can go on meanwhile. Blocks until all rows are read.
+    /// Passes a snapshot of all rows to `frame`, in key order, and returns the applied record of the group. If `frame` returns `false`, this stops,
+    /// and returns `None`. Writes can go on meanwhile. Blocks until all rows are read.
     ///
     /// # Errors
     /// [`StoreError::Read`].
@@ -185,7 +185,7 @@ impl GroupRows {
             read.set_iterate_lower_bound(span.from.as_slice());
             read.set_iterate_upper_bound(span.to.as_slice());
             read.set_total_order_seek(true);
-            // Rows that messages need should stay in the cache.
+            // Do not evict cached rows that are needed to store and read messages.
             read.fill_cache(false);
             let mut rows = moment.raw_iterator_cf_opt(db.family(span.cf), read);
             rows.seek_to_first();
@@ -227,7 +227,7 @@ impl GroupRows {
     /// Replaces the rows of the group and its applied record. Everything is durable when this returns. Blocks until the data are on disk.
     ///
     /// # Errors
-    /// [`StoreError`]: the process has to end, and the next one continues with [`Self::resume`].
+    /// [`StoreError`]: the process must exit. After the restart it continues with [`Self::resume`].
     pub fn install(&self, staged: Staged, record: &[u8]) -> Result<(), StoreError> {
         let GroupRanges { db, group, .. } = &*self.place;
         let _installs = db.inner.installs.read();
@@ -269,10 +269,10 @@ impl GroupRows {
         let folder = db.path().join(std::str::from_utf8(folder).map_err(|_| broken())?);
         if !folder.is_dir() {
             return Err(StoreError::Read(
-                io::Error::other(format!("{} is gone, and with it the copy of a group", folder.display())).into(),
+                io::Error::other(format!("folder {} with the copy of a group is missing", folder.display())).into(),
             ));
         }
-        tracing::info!(group = group.0, "goes on to take the copy of a group in");
+        tracing::info!(group = group.0, "resuming the installation of a copy of a group");
         db.write(&self.without_rows()?)?;
         db.flush()?;
         self.take_in(&folder, kept, record)
@@ -313,7 +313,8 @@ impl GroupRows {
         for cf in Cf::ALL {
             let own: Vec<&PathBuf> = names.iter().filter(|path| path.extension().is_some_and(|kind| kind == cf.name())).collect();
             for files in own.chunks(COPY_TABLES_AT_ONCE) {
-                // RocksDB moves the files that it installs. So it gets links, and the original files stay for a process that has to repeat this.
+                // RocksDB moves the files that it installs. So pass it hard links, and keep the original files in case this must be repeated after a
+                // crash.
                 let links: io::Result<Vec<PathBuf>> = files.iter().map(|path| linked(path)).collect();
                 db.await_room(cf);
                 db.fault(IoPoint::Ingest, StoreError::Write)?;
@@ -335,9 +336,9 @@ impl GroupRows {
 }
 
 impl DataDb {
-    /// Waits while a column family has too many new files, because RocksDB would stop all writes. The files of a group count as new until a
-    /// compaction has merged them with older ones, because its keys are between those of other groups.
-    #[expect(clippy::disallowed_methods, reason = "the engine tells nobody that a compaction has ended")]
+    /// Waits while a column family has too many level-0 files, because RocksDB would stop all writes. The files of a copy stay in level 0 until a
+    /// compaction merges them, because their key ranges overlap those of other groups.
+    #[expect(clippy::disallowed_methods, reason = "RocksDB gives no notification when a compaction ends")]
     fn await_room(&self, cf: Cf) {
         let new_files = || self.inner.db.property_int_value_cf(self.family(cf), "rocksdb.num-files-at-level0").ok().flatten().unwrap_or(0);
         let until = Instant::now() + COPY_ROOM_WITHIN;
@@ -392,7 +393,7 @@ struct Table<'a> {
 struct Staging<'a> {
     place: &'a GroupRanges,
     staged: Staged,
-    /// Range to which the last row belonged.
+    /// Index of the key range that contains the last received row.
     span: usize,
     table: Option<Table<'a>>,
     tables: u32,

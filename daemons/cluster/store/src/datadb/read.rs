@@ -20,7 +20,7 @@ pub enum Direction {
     Backward,
 }
 
-/// Next position of [`DataDb::skip`].
+/// Tells [`DataDb::skip`] where to continue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     /// The next row.
@@ -140,7 +140,7 @@ impl DataDb {
         rows.status().map_err(unread)
     }
 
-    /// Like [`DataDb::visit`] in forward direction, but `row` may skip rows. Each skip costs one search, whatever the number of skipped rows.
+    /// Like [`DataDb::visit`] in forward direction, but `row` may skip rows. Each skip costs one seek, regardless of the number of skipped rows.
     ///
     /// # Errors
     /// [`StoreError::Read`].

@@ -38,7 +38,7 @@ impl DataDb {
         self.inner.room.refusal(Instant::now())
     }
 
-    /// Checks that a copy may use this many more bytes. If not, further copies are refused for a while.
+    /// Checks that the disk has space for `bytes` more bytes of a copy. If not, further copies are refused for a while.
     pub(super) fn room_for(&self, bytes: u64) -> Result<(), StoreError> {
         let room = &self.inner.room;
         let needed = room.reserve_bytes.saturating_add(bytes);
@@ -46,8 +46,8 @@ impl DataDb {
         let Some(disk) = Disk::of(self.path()).ok().filter(|disk| disk.free < needed) else { return Ok(()) };
         let mb = |bytes: u64| bytes >> 20;
         let why = format!(
-            "the disk of {} has no room for its copies: when {} MB had come {} MB were free, and {} MB have to be, with storage.diskReserve. Delete or move \
-             files, or enlarge the disk: it is tried again every {} minutes",
+            "the disk of {} has no room for its copies: after {} MB were received, {} MB were free, but {} MB must be free, including \
+             storage.diskReserve. Delete or move files, or enlarge the disk. The copy is retried every {} minutes",
             disk.folder.display(),
             mb(self.inner.staged.load(Ordering::Relaxed)),
             mb(disk.free),
@@ -59,7 +59,7 @@ impl DataDb {
     }
 }
 
-/// Whether files of the state can have hard links in this folder.
+/// Whether hard links to the database files in `state` can be created in `folder`.
 pub fn can_link(state: &Path, folder: &Path) -> bool {
     let link = folder.join("CURRENT");
     fs::hard_link(state.join("CURRENT"), &link).and_then(|()| fs::remove_file(link)).is_ok()

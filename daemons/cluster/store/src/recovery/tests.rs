@@ -61,7 +61,7 @@ fn newest(folder: &Path) -> PathBuf {
     logs(folder).pop().unwrap()
 }
 
-/// Entries after opening the database. Checks that each has the value that was written.
+/// Opens the database and returns the number of entries. Checks that each entry has the value that was written.
 fn entries(folder: &Path, options: &Options) -> Result<usize, OpenError> {
     let db = RaftDb::open(folder, options)?;
     let entries = db.entries(GROUP, 0, u64::MAX, usize::MAX).unwrap();
@@ -71,7 +71,8 @@ fn entries(folder: &Path, options: &Options) -> Result<usize, OpenError> {
     Ok(entries.len())
 }
 
-/// Copies `folder`, applies `change` to the newest log file, and opens the copy twice. Returns the remaining entries, which must be equal both times.
+/// Copies `folder`, applies `change` to the newest log file, and opens the copy twice. Returns the number of remaining entries, which must be equal
+/// both times.
 fn after(folder: &Path, change: impl FnOnce(&File)) -> Result<usize, OpenError> {
     let dir = tempfile::tempdir().unwrap();
     copy_folder(folder, dir.path());
@@ -94,7 +95,7 @@ fn judged(folder: &Path, change: impl FnOnce(&mut Vec<u8>)) -> Option<Result<u64
     fs::write(&path, &changed).unwrap();
     let [quick, close] = [Look::Frames, Look::Sums].map(|look| wal::look(slice::from_ref(&path), look).unwrap().fault);
     fs::write(&path, &whole).unwrap();
-    assert!(close.is_some() || quick.is_none(), "a quick look sees no more than a close one: {quick:?}");
+    assert!(close.is_some() || quick.is_none(), "the quick check found a fault that the thorough check missed: {quick:?}");
     close.map(|fault| match fault {
         Fault::Torn { place, bytes } => {
             assert_eq!(place.offset + bytes, changed.len() as u64);
@@ -183,14 +184,14 @@ fn a_changed_byte_before_the_last_batch_is_refused_until_its_loss_is_accepted() 
     let mut options = Options { accepted_loss: format!("{}:1", log.file_name().unwrap().display()), ..Options::default() };
     let Err(OpenError::Loss { accept, .. }) = entries(&folder, &options) else { unreachable!("another place was accepted") };
     options.accepted_loss = accept;
-    assert_eq!(entries(&folder, &options).unwrap(), 5, "what lies before the damage stays");
+    assert_eq!(entries(&folder, &options).unwrap(), 5, "entries before the damage are kept");
     assert!(RaftDb::loss_accepted(&folder, &options) && !RaftDb::loss_accepted(&folder, &Options::default()));
     assert_eq!(fs::read(format!("{}.lost", log.display())).unwrap(), damaged, "nothing is destroyed");
     assert_eq!(entries(&folder, &Options::default()).unwrap(), 5);
 }
 
-/// Creates a log with two files that are both needed: only one column family of the first is in a table file. Also returns the end of each batch in
-/// the first file.
+/// Creates a log with two files that are both needed: only one column family of the first file was flushed. Also returns the end of each batch in the
+/// first file.
 fn two_files(dir: &Path) -> (PathBuf, Vec<u64>) {
     let (live, copy) = (dir.join("live"), dir.join("crashed"));
     let db = open(&live, &Options::default()).unwrap();
@@ -239,7 +240,7 @@ fn a_closed_file_that_is_missing_or_short_is_refused_until_its_loss_is_accepted(
         assert_eq!(entries(copy.path(), &options).unwrap(), left, "{case}");
         assert_eq!(entries(copy.path(), &Options::default()).unwrap(), left, "{case}, and later");
     }
-    assert_eq!(entries(&folder, &Options::default()).unwrap(), 8, "untouched, both are whole");
+    assert_eq!(entries(&folder, &Options::default()).unwrap(), 8, "the original two files are complete");
 }
 
 #[test]

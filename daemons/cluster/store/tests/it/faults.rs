@@ -1,4 +1,4 @@
-//! Each I/O call of the durable path fails at least once.
+//! Injects a failure into each I/O call on which durability depends.
 
 use std::io;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use wk_store::{
     Options, RaftDb, StoreError, WriterOptions,
 };
 
-/// Fails the next call of one point.
+/// Fails the next call at the armed [`IoPoint`].
 #[derive(Debug, Default)]
 pub(crate) struct FailNext(Mutex<Option<IoPoint>>);
 
@@ -69,7 +69,7 @@ fn log_reads_report_failures() {
     assert!(db.meta(group, MetaTag::Vote).is_err());
 }
 
-/// A failed write or sync calls the fatal handler before any caller hears of it, and stops the writer.
+/// A failed write or sync calls the fatal handler before any callback runs, and stops the writer.
 fn fails_fatally(backend: Arc<dyn LogBackend>, faults: &FailNext, point: IoPoint) {
     let (events, seen) = mpsc::sync_channel(1024);
     let fatal_events = events.clone();

@@ -1,4 +1,4 @@
-//! Storage through its public surface.
+//! Tests the storage crate through its public API.
 #![expect(clippy::unwrap_used, reason = "a failing test stops at the unwrap")]
 
 mod data;

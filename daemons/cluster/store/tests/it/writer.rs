@@ -23,7 +23,7 @@ fn item(index: u64, durability: Durability, done: Option<mpsc::SyncSender<u64>>)
     LogItem { write, done }
 }
 
-/// A log whose writes wait for a permission.
+/// A log whose writes block until the test allows them.
 #[derive(Debug)]
 struct Gate {
     log: MemoryLog,
@@ -33,7 +33,7 @@ struct Gate {
 
 impl LogBackend for Gate {
     fn write(&self, writes: &[&LogWrite], durability: Durability) -> Result<(), StoreError> {
-        // A closed gate opens for good.
+        // Once the sender is dropped, writes no longer block.
         self.open.lock().recv().ok();
         self.batches.lock().push(writes.len());
         self.log.write(writes, durability)
@@ -70,7 +70,7 @@ fn a_write_that_hangs_shows() {
     writer.try_submit(item(0, Durability::Synced, Some(done))).unwrap();
     let began = Instant::now();
     while writer.stats().writing < Duration::from_millis(20) {
-        assert!(began.elapsed() < DEADLINE, "the write does not show");
+        assert!(began.elapsed() < DEADLINE, "the stats do not show the running write");
         std::thread::yield_now();
     }
     drop(permit);
@@ -90,7 +90,7 @@ fn one_sync_takes_everything_queued_in_order() {
     let order: Vec<u64> = (0..100).map(|_| seen.recv_timeout(DEADLINE).unwrap()).collect();
     assert_eq!(order, (0..100).collect::<Vec<_>>());
     let batches = gate.batches.lock().clone();
-    assert!(batches.len() <= 2, "the first item alone at most, then the rest: {batches:?}");
+    assert!(batches.len() <= 2, "at most two batches are expected: {batches:?}");
     assert_eq!(writer.stats().items, 100);
 }
 
@@ -100,7 +100,7 @@ fn full_queue_refuses_and_waiting_callers_get_in() {
     let options = WriterOptions { queue_items_max: 2, batch_items_max: 2, ..WriterOptions::default() };
     let writer = LogWriter::start(gate, options).unwrap();
     let (done, seen) = mpsc::sync_channel(1024);
-    // At most one batch of two is in the writer's hands and two wait: the fifth item never fits.
+    // The writer holds at most one batch of two items, and two more fit in the queue. So the fifth item never fits.
     let refused =
         (0..5).filter(|index| matches!(writer.try_submit(item(*index, Durability::Synced, Some(done.clone()))), Err(SubmitError::Full(_))));
     assert!(refused.count() >= 1);
@@ -136,7 +136,7 @@ fn lazy_items_do_not_wait_for_ever() {
     let (done, seen) = mpsc::sync_channel(1024);
     writer.try_submit(item(0, Durability::Lazy, Some(done))).unwrap();
     assert_eq!(seen.recv_timeout(DEADLINE).unwrap(), 0);
-    assert_eq!((log.syncs(), log.unsynced()), (1, 0), "what is written next finds a whole log");
+    assert_eq!((log.syncs(), log.unsynced()), (1, 0), "the lazy item was synced");
 }
 
 #[test]

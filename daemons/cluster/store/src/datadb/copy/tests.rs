@@ -9,7 +9,7 @@ use crate::options::Options;
 const GROUP: GroupId = GroupId(3);
 const OTHER: GroupId = GroupId(4);
 
-/// Lets every I/O call fail from the given one on.
+/// Lets `left` writing I/O calls succeed, and fails all later ones.
 #[derive(Debug)]
 struct Ends {
     left: AtomicUsize,
@@ -37,7 +37,7 @@ fn group(db: &DataDb, group: GroupId, kept_max: usize) -> GroupRows {
     GroupRows { place: Arc::new(GroupRanges { kept_max, ..place }) }
 }
 
-/// Writes rows in all ranges of a group. Their values contain a word.
+/// Writes rows in all ranges of a group. Each value contains `word`.
 fn fill(db: &DataDb, group: GroupId, word: &str, rows: u64) {
     let mut batch = Batch::new();
     for number in 0..rows {
@@ -52,7 +52,7 @@ fn fill(db: &DataDb, group: GroupId, word: &str, rows: u64) {
     db.write(&batch).unwrap();
 }
 
-/// All rows of a group, with its record.
+/// All rows of a group, and its applied record.
 fn all(rows: &GroupRows) -> (Vec<u8>, Option<Bytes>) {
     let mut all = Vec::new();
     let record = rows.send(|frame| {
@@ -126,7 +126,7 @@ fn a_machine_that_stops_anywhere_has_the_old_group_or_the_new_one() {
             ends.left.store(step, Ordering::Relaxed);
             let done = to.install(staged, &record).is_ok();
 
-            // The next process may also be interrupted at any step. To show this, one first step is enough.
+            // `resume` may also be interrupted at any step. Testing this for one value of `step` is enough.
             let mut left = left_by(folder.path()).unwrap();
             for again in (if step == 3 { 0 } else { 99 }).. {
                 let ends = Arc::new(Ends { left: AtomicUsize::new(again) });
@@ -190,14 +190,14 @@ fn a_copy_leaves_the_reserve_of_the_disk_free() {
         let received = group(&target, GROUP, kept_max).receive(|| frames.next().inspect(|_| read += 1));
         (received.err().map(|error| error.to_string()), read)
     };
-    assert_eq!(receive(usize::MAX), (None, frames.len()), "a small one takes no files");
+    assert_eq!(receive(usize::MAX), (None, frames.len()), "a small copy needs no files");
     let (why, read) = receive(0);
     assert!(why.as_ref().is_some_and(|why| why.contains("storage.diskReserve")) && read > 0, "{why:?}");
-    assert_eq!((folders(target.path()), target.refuses_copies()), (0, why.clone()), "nothing stays of it");
-    assert_eq!(receive(usize::MAX), (why, 0), "not again at once");
+    assert_eq!((folders(target.path()), target.refuses_copies()), (0, why.clone()), "the refused copy leaves no files");
+    assert_eq!(receive(usize::MAX), (why, 0), "the next copy is refused without reading");
 }
 
-/// A later program must find a replacement that this one has begun.
+/// A later release must be able to resume an installation that this release has begun.
 #[test]
 fn a_mark_keeps_its_shape() {
     let mark = Mark { folder: b"copy-3.0", record: b"r", kept: b"" }.encode();

@@ -12,8 +12,7 @@ use crate::error::Refusal;
 /// Item in a stream of answers.
 pub type StreamItem = Result<pb::Reply, Status>;
 
-/// Answer that a request still waits for. Until it is sent, the request counts as in flight. If this value is dropped, the caller gets "unknown
-/// outcome".
+/// Pending answer to a request. Until it is sent, the request counts as in flight. If this value is dropped, the caller gets "unknown outcome".
 #[derive(Debug)]
 pub struct Answer {
     id: u64,

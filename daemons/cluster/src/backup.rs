@@ -1,7 +1,7 @@
-//! Online backups: the state at one moment, and other files of the node, sent as one file while it is created.
+//! Online backups: a snapshot of the state database and other files of the node, streamed to the caller as one archive.
 //!
 //! [`Backups`] makes one backup at a time, on a thread of low priority. [`files`] lists the files, [`parts`] limits the speed, and [`kept`] remembers
-//! the last backup. The crate `wk-backup` defines the format. The first start after a restore is in [`crate::node::restored`].
+//! the last backup. The crate `wk-backup` defines the format. [`crate::node::restored`] handles the first start after a restore.
 
 mod files;
 mod kept;
@@ -80,7 +80,7 @@ impl BackupError {
 fn file_at(step: &'static str, path: &Path) -> impl FnOnce(io::Error) -> BackupError {
     let path = path.to_owned();
     move |source| match source.kind() {
-        // `PartWriter` reports the end of the caller in this way.
+        // `PartWriter` returns this error when the caller has disconnected or the node stops.
         io::ErrorKind::BrokenPipe => BackupError::Ended,
         io::ErrorKind::StorageFull => BackupError::Short(source.to_string()),
         _ => BackupError::File { step, path, source },
@@ -92,7 +92,7 @@ pub fn forget(folder: &Path) {
     let folder = folder.join(FOLDER);
     match fs::remove_dir_all(&folder) {
         Err(err) if err.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(%err, folder = %folder.display(), "files of a backup are left, they take room");
+            tracing::warn!(%err, folder = %folder.display(), "temporary files of a backup were not removed and use disk space");
         }
         _ => {}
     }
@@ -110,7 +110,7 @@ pub struct Backups {
 }
 
 impl Backups {
-    /// Prepares backups of a node with these settings. `time` shows when the last backup was made.
+    /// Prepares backups of a node with these settings. `time`: metric with the time of the last backup.
     pub fn new(config: &Config, time: IntGauge) -> Self {
         Self {
             folder: config.folder.clone(),
@@ -121,13 +121,13 @@ impl Backups {
         }
     }
 
-    /// Newest backup that was kept by its caller.
+    /// Newest backup that a caller has confirmed as stored.
     pub fn kept(&self) -> &Kept {
         &self.kept
     }
 
-    /// Begins a backup. It ends with its last part, with an error, or when the caller is gone. The second value completes when all temporary files
-    /// are removed.
+    /// Begins a backup. It ends with its last part, with an error, or when the caller is gone. The returned oneshot receiver completes when all
+    /// temporary files are removed.
     ///
     /// # Errors
     /// Another backup is in progress, or the caller's full backup belongs to another cluster.
@@ -140,7 +140,7 @@ impl Backups {
         let turn = Arc::clone(&self.turn).try_acquire_owned().map_err(|_| Status::resource_exhausted("another backup is under way"))?;
         let cluster = &*dispatch.shards.layout().cluster;
         if !request.have_cluster.is_empty() && request.have_cluster != cluster {
-            return Err(Status::failed_precondition("the full backup is of another cluster: make a full one of this"));
+            return Err(Status::failed_precondition("the full backup is of another cluster: make a full backup of this cluster"));
         }
         let manifest = Manifest {
             format: FORMAT,
@@ -186,7 +186,7 @@ impl Job {
         forget(&self.folder);
         if let Err(error) = made {
             let status = error.status();
-            tracing::warn!(err = status.message(), "a backup did not come to its end");
+            tracing::warn!(err = status.message(), "a backup did not complete");
             // The caller may be gone.
             out.send(Err(status));
         }

@@ -1,7 +1,7 @@
 //! Searches and lists that read many rows, for operators and backends. They never delay messages.
 //!
-//! [`find()`] finds single messages of one channel, [`edited()`] those that were edited, and [`search()`] filters the messages of all channels.
-//! [`channels()`] and [`rows()`] list the rows of a bucket, and [`Ages`] the newest rows of all buckets.
+//! [`find()`] finds single messages of one channel, [`edited()`] lists edited messages, and [`search()`] filters the messages of all channels.
+//! [`channels()`] and [`rows()`] list the rows of a bucket, and [`Ages`] lists the newest rows of all buckets.
 
 mod by_age;
 mod by_id;

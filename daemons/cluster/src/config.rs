@@ -49,7 +49,7 @@ pub struct Config {
     pub raft: RaftOptions,
     /// Connections to other nodes.
     pub peers: Peers,
-    /// Time that this program runs on the data of an older release before it enables features that the older release does not know.
+    /// Delay after an upgrade before new features are enabled. Until then, the older release can still read the data.
     pub raise_after: Duration,
     /// Test switch: delay of each synced write of the log.
     pub write_delay: Duration,
@@ -88,7 +88,8 @@ impl Peers {
         }
     }
 
-    /// Returns the present addresses of this node for clients, as `/route` tells them. The machine may get another address at any time.
+    /// Returns the addresses at which clients reach this node, as `/route` reports them. They are looked up on every call, because the IP address of
+    /// the machine may change.
     #[must_use]
     pub fn clients(&self) -> Addresses {
         let Some(file) = &self.file else { return Addresses::default() };
@@ -112,7 +113,7 @@ impl Peers {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{key}: {problem}")]
 pub struct ConfigError {
-    /// The key, as it stands in the configuration file.
+    /// The key, as it is written in the configuration file.
     pub key: &'static str,
     /// The value and the allowed range.
     pub problem: String,
@@ -179,7 +180,7 @@ mod tests {
     #[test]
     fn defaults_are_valid_and_every_problem_is_named() {
         let mut file = File::default();
-        // Port 0 means any free port, as tests need it.
+        // Port 0 means any free port, which tests need.
         file.cluster.addr.0.set_port(0);
         assert_eq!(Config::from_file(&file).validate(&file), Ok(()));
         assert!(Config::from_file(&file).cache_bytes > 0);

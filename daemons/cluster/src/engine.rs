@@ -1,4 +1,5 @@
-//! One node with all its services: opened, run and closed here. It knows no sockets and no supervisor, so tests run it in process.
+//! Opens, runs and closes all services of one node. The engine does not depend on local sockets or on the supervisor, so tests can run it in their
+//! own process.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -44,20 +45,21 @@ pub use error::OpenError;
 
 mod error;
 
-/// Steps of a start. The store opens first, then the node group, then slot and channel groups together. Message ids depend on the store alone.
+/// Steps of a start. The store opens first, then the node group, then slot and channel groups together. The service for message ids needs only the
+/// store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Stage {
     /// The start waits for other nodes of the cluster, for this reason. May be reported several times.
     Waits(String),
     /// Both databases are open.
     Store,
-    /// The node group leads and its layout is known.
+    /// The node group is open, and the layout of the cluster is known.
     NodeRaft,
-    /// All slot groups have recovered. On a single node they also lead.
+    /// All slot groups have recovered. A single node is also their leader by now.
     SlotRaft,
-    /// Channel groups with data have recovered. On a single node they also lead.
+    /// Channel groups with data have recovered. A single node is also their leader by now.
     ChannelRaft,
-    /// Message ids can be given out.
+    /// Message ids can be issued.
     Ids,
 }
 
@@ -147,7 +149,7 @@ impl Engine {
             let several = opened.identity.joined || agreed.members().home().is_some();
             let wanted = if several { (0..layout.shards).map(channel_group).collect() } else { opened.groups.clone() };
             let shards = Shards::new(parts, layout);
-            // Both start together, because neither needs the result of the other: one sync serves both.
+            // Slot and channel groups are independent, so they open concurrently and share their log syncs.
             let slots = async { shards.open_slots().await.map(|()| reached(Stage::SlotRaft)) };
             let channels = async { shards.open_channels(&wanted).await.map(|()| reached(Stage::ChannelRaft)) };
             tokio::try_join!(slots, channels)?;
@@ -199,7 +201,7 @@ impl Engine {
         &self.dispatch
     }
 
-    /// Service that knows the nodes of the cluster.
+    /// Service that reports and manages the nodes of the cluster.
     pub(crate) fn nodes(&self) -> &NodesService {
         &self.nodes
     }
@@ -266,7 +268,7 @@ impl Engine {
     }
 }
 
-/// Starts the takeover: of several nodes one serves, and another one replaces it when it is gone. `None`: this node is alone.
+/// Starts the takeover task, which chooses a new serving node when the current one fails. `None`: this node is alone.
 fn start_takeover(nodes: &NodesService, ids: &IdService, (tasks, stop): (&TaskTracker, &CancellationToken)) -> Option<Takeover> {
     let takeover = Takeover::new(nodes.steward()?.clone(), ids.clone());
     tasks.spawn(takeover.clone().run(stop.clone()));
@@ -285,8 +287,8 @@ fn start_consensus(config: &Config, opened: &Opened, writer: &LogWriter, links: 
     Ok(groups)
 }
 
-/// Converts the error for a raft log that ends before the state, which means that acknowledged data are missing. Like other losses, the new error
-/// names the folder and says what to do.
+/// Converts the error for a raft log that ends before the applied index of the state, which means that acknowledged data are missing. Like the other
+/// loss errors, the new error names the folder and tells the operator what to do.
 fn explain_loss(error: OpenError, raft_folder: &Path) -> OpenError {
     match error {
         OpenError::Groups(GroupsError::Open { source: source @ wk_raft::OpenError::Behind { .. }, .. }) => {
@@ -296,7 +298,7 @@ fn explain_loss(error: OpenError, raft_folder: &Path) -> OpenError {
     }
 }
 
-/// Opens the databases of this node, and the connections to other nodes unless it is alone.
+/// Opens the databases of this node. Unless the node is alone, also connects to the other nodes.
 async fn open_folders(config: &Config, waits: &impl Fn(String)) -> Result<(Opened, Option<Links>), OpenError> {
     let (links, cluster) = find_cluster(config, waits).await?;
     let settings = config.clone();
@@ -325,7 +327,7 @@ async fn open_folders(config: &Config, waits: &impl Fn(String)) -> Result<(Opene
     Ok((opened, Some(links)))
 }
 
-/// Asks the seeds for their cluster. A node that is about to serve alone refuses to start if a seed belongs to another cluster.
+/// Asks the nodes in `cluster.seed` for their cluster id. A node that is about to serve alone refuses to start if a seed belongs to another cluster.
 async fn ask_seeds(config: &Config, links: &Links, ours: &str) -> Result<(), OpenError> {
     let seeds = config.peers.seeds.iter().filter(|seed| seed.id != config.node.0).map(|seed| seed.addr.to_string());
     let asked = seeds.map(async |seed| (links.cluster_at(&seed).await, seed));
@@ -358,7 +360,8 @@ fn open_links(config: &Config, cluster: &str) -> Result<Links, OpenError> {
     Links::open(settings, cluster).map_err(|source| OpenError::Port { address: peers.listen.0, source })
 }
 
-/// Finds the cluster of an empty folder. Returns the connections to other nodes, and the id of the cluster that has let this node in, if any.
+/// If the data folder is empty and other nodes are configured, joins their cluster. Returns the connections to the other nodes, and the id of the
+/// joined cluster, if any.
 async fn find_cluster(config: &Config, waits: &impl Fn(String)) -> Result<(Option<Links>, Option<String>), OpenError> {
     let fresh = vacant::is_fresh(config);
     if fresh {
@@ -373,7 +376,7 @@ async fn find_cluster(config: &Config, waits: &impl Fn(String)) -> Result<(Optio
     Ok((Some(links), cluster))
 }
 
-/// Takes the lock, reads the identity and opens both databases in parallel. `cluster`: the one that has let this node in. Blocking.
+/// Takes the lock, reads the identity and opens both databases in parallel. `cluster`: id of the cluster that this node has just joined. Blocking.
 fn open_databases(config: &Config, cluster: Option<&str>) -> Result<Opened, OpenError> {
     let lock = DataLock::take(&config.folder)?;
     let data_folder = config.folder.join("data");
@@ -418,7 +421,8 @@ fn open_databases(config: &Config, cluster: Option<&str>) -> Result<Opened, Open
     };
     let log = log.map_err(OpenError::Store)?;
     if !identity.joined && wk_raft::is_given_up(&log, NODE_GROUP).map_err(OpenError::Read)? {
-        // The state of the node group was given up, and with it the list of members. Without this step the node would believe that it is alone.
+        // This node has discarded its copy of the node group, including the list of members. Without this step the node would believe that it is
+        // alone.
         identity = Identity::join(&config.folder, config.node, &identity.cluster)?;
     }
     let mut groups = log.groups().map_err(OpenError::Read)?;
@@ -428,26 +432,26 @@ fn open_databases(config: &Config, cluster: Option<&str>) -> Result<Opened, Open
         groups.extend(db.applied_groups().map_err(OpenError::Read)?);
         groups.sort_unstable();
         groups.dedup();
-        // The lost log also had the newest message ids.
+        // The lost log also recorded which message ids were in use.
         lost::begin_anew(&log, 0, lost::newest(&db, Bucket::all()).map_err(OpenError::Read)?, unix_ms()).map_err(OpenError::Read)?;
     }
     Ok(Opened { lock, identity, db, log, groups, loss_accepted, log_lost })
 }
 
-/// Accepts the loss of a part of the log if other nodes have the data, and returns the value for `accepted_loss`. Returns the error if there are no
-/// other nodes.
+/// Accepts the loss of a part of the log if other nodes have the data, and returns the value for `accepted_loss`. If there are no other voters,
+/// returns `error`.
 fn get_again(db: &DataDb, node: NodeId, error: wk_store::OpenError) -> Result<String, OpenError> {
     let others = Members::stored(db).map_err(OpenError::Read)?.voters().into_iter().any(|voter| voter != node);
     match error {
         wk_store::OpenError::Loss { folder, what, accept } if others => {
-            tracing::error!(folder = %folder.display(), what, "a part of the raft log is lost: this node gets it from the others, and does not count until then");
+            tracing::error!(folder = %folder.display(), what, "a part of the raft log is lost: this node fetches it from the others, and does not count as a copy until then");
             Ok(accept)
         }
         error => Err(OpenError::Store(error)),
     }
 }
 
-/// Opens the node group. A node that joins waits here for its copy, without a time limit.
+/// Opens the node group. A node that joins waits here for a snapshot of the group, without a time limit.
 async fn node_group(config: &Config, parts: &GroupParts, joined: bool, waits: &impl Fn(String)) -> Result<Group, OpenError> {
     let machine = Box::new(NodeMachine::new(parts.db.clone(), parts.agreed.clone()));
     if !joined && Members::stored(&parts.db).map_err(OpenError::Read)?.home().is_none() {
@@ -456,7 +460,7 @@ async fn node_group(config: &Config, parts: &GroupParts, joined: bool, waits: &i
     let group = open_group(&GroupParts { members: Vec::new(), ..parts.clone() }, NODE_GROUP, machine).await?;
     // The leader adds a new node and sends it the state.
     while timeout(OTHERS_EVERY, parts.agreed.has(config.node)).await.is_err() {
-        waits("waits for the node that serves to send its copy: `wkctl nodes` there says why it does not".to_owned());
+        waits("waits for a copy of the data from the serving node: run `wkctl nodes` on that node to see why it is delayed".to_owned());
     }
     Ok(group)
 }

@@ -60,7 +60,7 @@ impl Refusal {
         Self { code: Code::Fenced, detail: detail.into(), retry_after_ms: 0 }
     }
 
-    /// The write may have happened, or may not.
+    /// It is unknown whether the write happened.
     pub fn unknown(detail: impl Into<Cow<'static, str>>) -> Self {
         Self { code: Code::UnknownOutcome, detail: detail.into(), retry_after_ms: 0 }
     }

@@ -11,8 +11,8 @@ use wk_store::{Faults, IoPoint, NoFaults};
 pub const ENV: &str = "WK_FAULT_WRITE_DELAY_MS";
 /// Environment variable: replaces the time after which new features are enabled for data of an older release. Unit: ms.
 pub const RAISE_ENV: &str = "WK_FAULT_RAISE_AFTER_MS";
-/// Environment variable: retention limits never remove messages of the last hour, and this value replaces the hour. The interval between retention
-/// runs changes in proportion. Unit: ms.
+/// Environment variable: replaces the one hour during which new messages are safe from retention limits. The interval between retention runs changes
+/// in proportion. Unit: ms.
 pub const HOUR_ENV: &str = "WK_FAULT_RETENTION_HOUR_MS";
 /// Longest delay of a write. With a longer one the node could not even start. Unit: ms.
 const DELAY_MS_MAX: u64 = 5_000;
@@ -50,7 +50,7 @@ impl Faults for SlowSync {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "the log writer's own thread stands still, as with a slow disk")]
+#[expect(clippy::disallowed_methods, reason = "blocks the log writer's own thread, to simulate a slow disk")]
 fn take_time(time: Duration) {
     std::thread::sleep(time);
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 /// Replaces a file atomically: writes and syncs a new file, then renames it.
 ///
 /// # Errors
-/// The file has its old or its new content.
+/// Any I/O error. The file then has either its old or its new content.
 pub(crate) fn replace(path: &Path, text: &str) -> io::Result<()> {
     let fresh = path.with_extension("new");
     let mut file = File::create(&fresh)?;
@@ -17,10 +17,10 @@ pub(crate) fn replace(path: &Path, text: &str) -> io::Result<()> {
     sync_folder(path)
 }
 
-/// Removes a file durably, so that it does not come back after a power failure. A missing file is no error.
+/// Removes a file durably, so that it does not come back after a power failure. A missing file is not an error.
 ///
 /// # Errors
-/// The file may still exist.
+/// Any I/O error. The file may then still exist.
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -1,4 +1,5 @@
-//! Tells the other daemons which node of the cluster serves, in a file that they read.
+//! Writes the file from which the other daemons of this node learn which node is the *serving node* (`home` in the code): the one that does the work
+//! for the whole cluster.
 
 use std::io;
 
@@ -29,8 +30,8 @@ struct Notes {
 /// The file could not be written.
 pub async fn follow(context: &Context, takeover: Option<&Takeover>, waits: impl Fn(String)) -> io::Result<()> {
     let Some(takeover) = takeover.cloned() else { return Home::note(None, context.runtime_dir()) };
-    // The previous cluster daemon may have promised a time until which clients stay connected. It is still valid, even while no other node is heard.
-    // It is limited, because the time may come from the clock of an earlier boot.
+    // The previous cluster daemon may have written a deadline until which clients stay connected. Keep this deadline, even while no other node is
+    // reachable. Cap it, because it may come from the monotonic clock of an earlier boot.
     let before = Home::read(context.runtime_dir()).map_or(0, |home| home.until_ms);
     let until_ms = before.min(later(takeover.steward().links().lease() * WITHOUT_HOME_LEASES));
     let noted = Home { until_ms, ..Home::default() };
@@ -50,15 +51,15 @@ pub async fn follow(context: &Context, takeover: Option<&Takeover>, waits: impl 
         loop {
             sleep(STATE_EVERY).await;
             if let Err(err) = notes.renew().await {
-                tracing::warn!(%err, "the node that serves is not noted");
+                tracing::warn!(%err, "the file that names the serving node cannot be written");
             }
         }
     }));
     Ok(())
 }
 
-/// Announces the end of this process. When the whole node `stops`, another one takes over. Otherwise the other nodes, and the daemons of this one,
-/// wait for the restart.
+/// Announces the end of this process. If `stops` is true, the whole node is stopping, and another node takes over. Otherwise the other nodes and the
+/// local daemons wait until this process has restarted.
 pub async fn announce_stop(context: &Context, takeover: &Takeover, stops: bool) {
     if stops {
         takeover.leave();
@@ -78,7 +79,8 @@ fn later(time: std::time::Duration) -> u64 {
 }
 
 impl Notes {
-    /// Whether the node that serves delivers to the gateway of this one. A short gap is ignored: its cluster daemon may have restarted.
+    /// Whether the serving node delivers messages to the local gateway. A short interruption is ignored, because the cluster daemon of the serving
+    /// node may be restarting.
     fn is_served(&mut self, steward: &Steward) -> bool {
         if let Some(gateway) = steward.served_gateway() {
             self.served = Some((gateway, Instant::now()));
@@ -87,7 +89,7 @@ impl Notes {
         self.served.is_some_and(|(served, at)| Some(served) == gateway && at.elapsed() < AWAY_AFTER)
     }
 
-    /// Writes the file when something has changed. The inner error says why it is not known yet which node serves.
+    /// Writes the file when something has changed. The inner error explains why this node should serve but cannot yet.
     async fn renew(&mut self) -> io::Result<Result<(), String>> {
         let steward = self.takeover.steward().clone();
         let (us, lease) = (NodeId(self.context.config().cluster.node_id), steward.links().lease());
@@ -96,11 +98,11 @@ impl Notes {
             Ok(turn) => Home { turn, until_ms: self.takeover.sure_for().map_or(u64::MAX, later), delivers: true, ..home },
             // The time limit in the file stays as it was, and expires if this node does not serve again.
             Err(why) if home.node == us.0 => return Ok(Err(why)),
-            // The node was removed from the cluster: its clients have to find another one.
+            // The node was removed from the cluster, so its clients must connect to another node.
             Err(_) if steward.has_left() => Home { until_ms: 0, ..home },
-            // The node is cut off from the majority: its clients have to find another one.
+            // The node is cut off from the majority, so its clients must connect to another node.
             Err(_) if !steward.has_company(lease * WITHOUT_OTHERS_LEASES, self.began.elapsed()) => Home { until_ms: 0, ..home },
-            // Gateways here keep their clients and work for the node that serves.
+            // The local gateway keeps its clients and works for the serving node.
             Err(_) if steward.has_home() => Home { until_ms: later(lease * WITHOUT_HOME_LEASES), ..home },
             Err(_) => Home { until_ms: self.noted.until_ms, ..home },
         };

@@ -207,7 +207,7 @@ impl Host {
         self.state.lock()
     }
 
-    /// Records a report of the process that holds a seat.
+    /// Records a state report of the process that `seat` identifies.
     fn report(&self, seat: Seat, report: &pb::JoinReport) {
         let mut state = self.lock();
         let now = state.began.elapsed();
@@ -301,11 +301,11 @@ impl State {
             changed
         });
         if changed && let Err(err) = save(&self.file, &self.tables.borrow().encode_to_vec()) {
-            tracing::warn!(%err, path = %self.file.display(), "table not kept for a next life");
+            tracing::warn!(%err, path = %self.file.display(), "node table cannot be saved for the next process");
         }
     }
 
-    /// Removes the saved table when the whole node ends. If other daemons go on, the next process needs it.
+    /// Removes the saved table when the whole node ends. If other daemons keep running, the file is kept for the next cluster daemon.
     fn leave(&self) {
         if self.members.alone(answers) {
             // The error is ignored: the file may not exist.
@@ -362,7 +362,7 @@ impl NodeTable for Service {
                         Ok(Some(report)) => host.report(seat, &report),
                         _ => return host.gone(seat),
                     },
-                    // The other daemons go on without this process, so they are not marked as gone.
+                    // The other daemons keep running when this process stops, so they are not marked as gone.
                     () = stop.cancelled() => return,
                 }
             }
@@ -393,7 +393,8 @@ impl NodeTable for Service {
 }
 
 impl Host {
-    /// Process and health socket for a probe. `None`: a probe is running already, or the report is about an earlier process.
+    /// Starts a health probe, and returns the pid and the health socket to probe. `None`: a probe is running already, or the report is about an
+    /// earlier process.
     fn probing(&self, name: InstanceName, incarnation: Incarnation) -> Option<(u32, PathBuf)> {
         self.lock().members.probing(name, incarnation)
     }

@@ -1,6 +1,6 @@
 //! Leases for message ids: they decide which process may create which ids (`docs/cluster.md` §6).
 //!
-//! [`Lanes`] decides and is pure. [`IdService`] stores each decision on disk before a process gets it.
+//! [`Lanes`] assigns the leases and does no I/O. [`IdService`] stores each lease on disk before a process gets it.
 
 mod lanes;
 pub mod lost;

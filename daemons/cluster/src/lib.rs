@@ -1,4 +1,4 @@
-//! Cluster daemon: message log, metadata, ids, locks.
+//! Cluster daemon: message log, metadata, message ids.
 //!
 //! Parts:
 //! - requests: `rpc` (streams of requests), `append` (messages into the log), `ids` (message ids);
@@ -7,11 +7,11 @@
 //! - nodes: `node` (identity, node group, members, bucket table, opening of groups, first start after a restore), `peer` (other nodes);
 //! - process: `engine` (all parts together), `service` (start and stop), `host` (the node table under native systemd units).
 //!
-//! Consensus is the crate `wk-raft`, RocksDB the crate `wk-store`.
+//! The crate `wk-raft` implements consensus, and the crate `wk-store` wraps RocksDB.
 //!
 //! Invariants:
 //! - an acknowledged write is in the synced log of a quorum, and applied here;
-//! - apply uses no clock, no randomness and no order of a hash map, and its results do not depend on how entries are batched;
+//! - applying an entry does not depend on a clock, on randomness, on the order of a hash map, or on how entries are batched;
 //! - the channels of one request are independent of each other;
 //! - no task is started per message. Every queue has a bound, a defined answer at the bound, and a counter;
 //! - a failed write or sync ends the process.

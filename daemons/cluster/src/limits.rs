@@ -1,4 +1,4 @@
-//! Limits of the cluster daemon. Those of storage are in `wk_store::limits`, those of consensus in `wk_raft::RaftOptions`.
+//! Limits of the cluster daemon. Storage limits are in `wk_store::limits`, and consensus limits are in `wk_raft::RaftOptions`.
 
 use std::time::Duration;
 
@@ -31,7 +31,8 @@ pub const QUEUE_BYTES_MAX: usize = 16 << 20;
 pub const COMMANDS_MAX: usize = 2_048;
 /// Maximum number of commands in one metadata request that a program of the first release can apply.
 pub const COMMANDS_MAX_FIRST: usize = 1_024;
-/// Maximum number of members in all list changes of one metadata request. The number of its pending conversation changes has the same limit.
+/// Maximum number of members in all list changes of one metadata request. The same limit applies separately to the pending conversation changes in
+/// the request.
 pub const MEMBERS_MAX: usize = 10_000;
 /// Maximum number of channels in one answer with offline commands.
 pub const OFFER_CHANNELS_MAX: usize = 1_000;
@@ -39,7 +40,7 @@ pub const OFFER_CHANNELS_MAX: usize = 1_000;
 pub const OFFERS_MAX: usize = 4;
 /// Maximum size of the value of one metadata row. Unit: bytes.
 pub const ROW_BYTES_MAX: usize = 64 << 10;
-/// Maximum size of one row with events for a backend: a message of maximum size with a part of its receivers. Unit: bytes.
+/// Maximum size of one row with events for a backend: a message of maximum size plus some of its receivers. Unit: bytes.
 pub const SPOOL_ROW_BYTES_MAX: usize = 3 << 20;
 /// Maximum number of dead letters of an endpoint. Above it, the oldest are removed.
 /// INVARIANT: the state machine uses this limit and the next one, so they must be the same on all nodes. A change needs a new command.
@@ -68,7 +69,7 @@ pub const LASTS_MAX: usize = 1 << 20;
 pub const COUNTED_MESSAGES_MAX: usize = 100;
 /// Shortest and longest time for which the read positions of a channel's members are cached. So many requests for one large group cost little.
 pub const POSITIONS_KEPT: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(30));
-/// Between these limits, positions are cached this many times longer than it took to read them. So a channel uses at most a hundredth of a core.
+/// Positions are cached this many times as long as it took to read them, within [`POSITIONS_KEPT`]. So one channel uses at most 1% of a core.
 pub const POSITIONS_KEPT_FACTOR: u32 = 100;
 /// Maximum number of channels whose read positions are cached. Above it, the oldest are dropped.
 pub const POSITIONS_CHANNELS_MAX: usize = 64;
@@ -78,22 +79,22 @@ pub const POSITIONS_MEMBERS_MAX: usize = 1_000_000;
 pub const ROWS_MAX: u32 = 10_000;
 /// Maximum number of deletions that are subtracted from an unread count, the newest ones first. Messages of older deletions still count as unread.
 pub const GONE_MAX: usize = 1_000;
-/// Maximum number of messages that a search by sender and client number reads, if it does not know the payload. They have the same number, but
-/// different payloads. An append knows the payload, so it has no such limit.
+/// Maximum number of messages that a search by sender and client number reads, if it does not know the payload. These messages have the same client
+/// number, but different payloads. An append knows the payload, so it has no such limit.
 pub const SAME_NUMBER_MAX: usize = 64;
 /// Maximum number of messages that are compared to find one by its id, or by the client number of an unknown sender.
 pub const COMPARED_MAX: usize = 100_000;
-/// Maximum number of messages that a search by id or client number compares on the threads for slow reads, within some ms. Longer searches use the
-/// search thread.
+/// Maximum number of messages that a search by id or client number compares on a slow-reader thread, which takes a few ms. Longer searches move to
+/// the search thread.
 pub const COMPARED_QUICKLY: usize = 2_000;
-const _: () = assert!(COMPARED_QUICKLY < COMPARED_MAX, "the rest is left to the searches");
+const _: () = assert!(COMPARED_QUICKLY < COMPARED_MAX, "longer searches use the search thread");
 /// Maximum number of messages that one search returns.
 pub const SEARCH_LIMIT_MAX: u32 = 1_000;
 /// Maximum number of messages, and of channels, that one search reads.
 pub const SEARCH_ROWS_MAX: usize = 10_000;
 /// Time limit of one search.
 pub const SEARCH_TIME: Duration = Duration::from_secs(5);
-/// Time limit of a list sorted by id, whose caller waits for 2 s. Channels that were not reached in time come on the next page.
+/// Time limit for one page of a list sorted by id. The caller waits for 2 s. Channels that were not reached in time come on the next page.
 pub const SORTED_TIME: Duration = Duration::from_secs(1);
 /// Memory for the cached ids and times of lists sorted by age. Enough for 1.5 million entries with usual ids. Unit: bytes.
 pub const AGES_BYTES_MAX: usize = 64 << 20;
@@ -126,9 +127,11 @@ pub const JOURNAL_NOTE_STEP: u64 = 1_024;
 
 /// Maximum number of channels that one raft entry trims. It bounds the time of one apply.
 pub const TRIMS_MAX: usize = 256;
-/// Removed bytes that make a rewrite of their part of the database worthwhile. Buckets are joined to parts of at least this size. Unit: bytes.
+/// A range of buckets is rewritten when this many of its bytes were removed. Neighbouring buckets are joined into ranges of at least this size. Unit:
+/// bytes.
 pub const RECLAIM_BYTES: u64 = 64 << 20;
-/// Removed bytes that make a rewrite worthwhile if they are a quarter of the part. Smaller amounts are left to normal compactions. Unit: bytes.
+/// A range is also rewritten when at least this many bytes were removed, and they make up at least a quarter of the range. Smaller amounts are left
+/// to normal compactions. Unit: bytes.
 pub const RECLAIM_BYTES_MIN: u64 = 1 << 20;
 /// Maximum size of the data that are rewritten in one step. A shutdown waits for the end of the step. Unit: bytes.
 pub const RECLAIM_PART_BYTES: u64 = 256 << 20;
@@ -147,8 +150,7 @@ pub const READER_QUEUE_MAX: usize = 4_096;
 pub const OPEN_AT_ONCE: usize = 64;
 /// Time that a group may take to elect its leader at start.
 pub const LEADER_DEADLINE: Duration = Duration::from_secs(30);
-/// Time that a new program runs on the data of an older release before it enables features that the older one does not know. Until then a downgrade
-/// is possible.
+/// Delay after an upgrade before new features are enabled. Until then a downgrade is possible.
 pub const RAISE_FEATURES_AFTER: Duration = Duration::from_secs(600);
 /// Interval at which free disk space and the counters of the databases are read.
 pub const STATS_EVERY: Duration = Duration::from_secs(1);
@@ -165,7 +167,8 @@ pub const PEER_HELLO_MAX: Duration = Duration::from_secs(3);
 pub const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(300);
 /// Time limit of the answer to a node that asks to join.
 pub const JOIN_MAX: Duration = Duration::from_secs(15);
-/// Delay before a node gives up data that the other nodes have lost. Until then it looks for more such data. Then it copies the data of the others.
+/// Delay before a node discards data that the other nodes have lost. The delay lets it find further groups with such data. Afterwards it copies these
+/// groups from the other nodes.
 pub const DIFFER_WITHIN: Duration = Duration::from_secs(2);
 /// Interval at which a start that waits for other nodes reports it. systemd gives up a minute after the last report.
 pub const OTHERS_EVERY: Duration = Duration::from_secs(10);
@@ -179,38 +182,41 @@ pub const STEP_MAX: Duration = Duration::from_secs(5);
 pub const STEPS_AT_ONCE: usize = 16;
 /// Copies of groups that a node sends in parallel.
 pub const COPIES_AT_ONCE: usize = 2;
-/// Rate limit of all copies that a node sends, so that messages come first on the network and on both disks. Unit: bytes per second.
+/// Rate limit of all copies that a node sends, so that copies leave network and disk bandwidth for messages. Unit: bytes per second.
 pub const COPY_BYTES_PER_S: u64 = 50 << 20;
 /// A copy that makes no progress for this time is given up, and a new one begins.
 pub const COPY_STALLED_MAX: Duration = Duration::from_secs(60);
-/// Interval at which the groups are checked while the node that serves is gone. Elections take only a few ms.
+/// Interval at which the groups are checked while the serving node is lost. Elections take only a few ms.
 pub const TAKEOVER_EVERY: Duration = Duration::from_millis(50);
 /// Delay before a node asks again for the votes of a group. An earlier request would invalidate votes that are in flight.
 pub const ASK_AGAIN: Duration = Duration::from_secs(1);
-/// After this time without a leader in a group, another node becomes a candidate, even if the serving node is heard. The serving node may lack the
-/// last entries, so that it cannot win.
+/// After this time without a leader in a group, another node becomes a candidate, even if the serving node is reachable. The serving node may lack
+/// the last entries, and then cannot win the election.
 pub const LEADERLESS_MAX: Duration = Duration::from_millis(1_500);
-/// A serving node that is heard but cannot lead is replaced after this time: its disk may hang.
+/// A serving node that is reachable but cannot lead is replaced after this time: its disk may hang.
 pub const CANNOT_LEAD_MAX: Duration = Duration::from_secs(30);
 /// Another node takes over when this one cannot store for this time, because its log or its state is stuck. A full disk counts at once.
 pub const STUCK_MAX: Duration = Duration::from_secs(5);
-/// Time without a fault after which a node that could not store may serve again. A disk at its limit is soon full again.
+/// Time without a fault after which a node that could not store may serve again. The delay exists because a nearly full disk will probably fill up
+/// again soon.
 pub const STORES_AGAIN_AFTER: Duration = Duration::from_secs(30);
 /// Time for which the serving node asks the others not to take over while its cluster daemon restarts.
 pub const BACK_WITHIN: Duration = Duration::from_secs(15);
 /// Longest time that a stopping cluster daemon waits until the other nodes know whether to take over.
 pub const ANNOUNCE_STOP_MAX: Duration = Duration::from_secs(3);
-/// Longest time that a backup waits until this node has everything that was acknowledged. If no other copy remains, none can confirm it.
+/// Longest time that a backup waits until this node has everything that was acknowledged. The limit is needed because there may be no other node left
+/// to confirm this.
 pub const SETTLE_MAX: Duration = Duration::from_secs(60);
 /// A copy that lacks fewer entries than this counts as complete.
 pub const COPY_BEHIND_MAX: u64 = 100;
 /// A copy whose node was silent for longer does not count as complete.
 pub const COPY_SILENT_MAX: Duration = Duration::from_secs(1);
-/// A node that was silent for longer does not become a voter. Two of three voters are enough, so one that has just died does no harm.
+/// A node that was silent for longer does not become a voter. Two of three voters are enough, so it does no harm if a new voter has died within this
+/// time.
 pub const VOTER_SILENT_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of nodes in a cluster: larger ones were not tested.
 pub const MEMBERS_IN_CLUSTER: usize = 5;
-/// Minimum time before the clients of a node with a slow network have to reconnect again.
+/// Minimum interval between two forced reconnects of the clients of a node whose network is too slow.
 pub const THIN_AGAIN: Duration = Duration::from_secs(60);
 /// A node that was silent for longer counts as away.
 pub const AWAY_AFTER: Duration = Duration::from_secs(2);
@@ -220,13 +226,13 @@ pub const DOUBT_AFTER: Duration = Duration::from_secs(1);
 pub const CLOCK_APART_MS: i64 = 2_000;
 /// Maximum number of connections from other nodes after the handshake. Further ones are closed, and the other node dials again.
 pub const PEER_CONNECTIONS_MAX: usize = 256;
-/// Maximum number of connections in the handshake, also from unknown machines. A further one replaces the oldest.
+/// Maximum number of connections that are in the handshake, including those from unknown machines. A further connection replaces the oldest one.
 pub const PEER_NEWCOMERS_MAX: usize = 256;
 /// Maximum number of connections between processes of different nodes, counted on each side. Further ones are closed, and dialled again.
 pub const TUNNELS_MAX: usize = 4_096;
-/// Size of the copy buffer of such a connection. Unit: bytes.
+/// Size of the copy buffer of one connection between processes of different nodes. Unit: bytes.
 pub const TUNNEL_BYTES: usize = 32 << 10;
-/// Time that gateways keep their clients while no node serves, in multiples of `raft.electionMax`. A takeover needs only a few of them.
+/// Time that gateways keep their clients while no node serves, in multiples of `raft.electionMax`. A takeover takes only a few such periods.
 pub const WITHOUT_HOME_LEASES: u32 = 24;
 /// Time that gateways keep their clients without a majority of the nodes, in multiples of `raft.electionMax`. Nothing is stored then, so clients
 /// should connect to another node.

@@ -1,17 +1,17 @@
-//! Entry of `wk-cluster`.
+//! Entry point of `wk-cluster`.
 
 use std::io::Write;
 use std::process::ExitCode;
 
 use clap::Parser;
 
-/// Cluster daemon: message log, metadata, ids, locks.
+/// Cluster daemon: message log, metadata, message ids.
 #[derive(Debug, Parser)]
 #[command(name = "wk-cluster", version)]
 struct Cli {
     #[command(flatten)]
     args: wk_lifecycle::Args,
-    /// Print which features of the data this program knows, and exit.
+    /// Print the newest feature level of the data that this program supports, and exit.
     #[arg(long, hide = true)]
     features: bool,
 }
@@ -19,7 +19,7 @@ struct Cli {
 fn main() -> ExitCode {
     wk_lifecycle::with_cli(|cli: Cli| {
         if cli.features {
-            // The error is ignored: nobody reads a closed stream.
+            // The error is ignored: it means that stdout is closed.
             writeln!(std::io::stdout(), "{}", wk_types::features::NEWEST).unwrap_or_default();
             return ExitCode::SUCCESS;
         }

@@ -9,7 +9,7 @@ use wk_telemetry::{CounterVec, GaugeVec, Histogram, IntCounter, IntGauge, Metric
 const LATENCY_MS: &[f64] = &[0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 125.0, 250.0, 500.0, 1000.0, 2500.0, 5000.0];
 /// Upper bounds of batch sizes.
 const SIZES: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0];
-/// Boundary between the two latency counters. Source: `docs/protocol/metrics.md` §3.
+/// Latency that separates the counters of slow and fast proposals. Source: `docs/protocol/metrics.md` §3.
 const SLOW: Duration = Duration::from_millis(500);
 
 /// Reasons of refused work, in the order of [`Refused`].
@@ -56,7 +56,7 @@ impl ProposeMetrics {
     }
 }
 
-/// Metrics of the apply of one kind of group.
+/// Metrics of applied entries, for one kind of group.
 #[derive(Debug, Clone)]
 pub struct ApplyMetrics {
     entries: IntCounter,
@@ -82,7 +82,7 @@ impl ApplyMetrics {
     fn slot(registry: &Registry) -> Self {
         Self {
             entries: registry.counter("wk_cluster_slot_apply_entries_total", "Entries with metadata that were applied."),
-            bytes: registry.counter("wk_cluster_slot_apply_bytes_total", "Rows that they wrote. Unit: bytes."),
+            bytes: registry.counter("wk_cluster_slot_apply_bytes_total", "Bytes of rows written by entries with metadata."),
             batch: registry.histogram("wk_cluster_slot_apply_batch_entries", "Entries with metadata applied together.", SIZES),
         }
     }
@@ -90,7 +90,7 @@ impl ApplyMetrics {
     fn channel(registry: &Registry) -> Self {
         Self {
             entries: registry.counter("wk_cluster_channel_apply_entries_total", "Entries with messages that were applied."),
-            bytes: registry.counter("wk_cluster_channel_apply_bytes_total", "Rows that they wrote. Unit: bytes."),
+            bytes: registry.counter("wk_cluster_channel_apply_bytes_total", "Bytes of rows written by entries with messages."),
             batch: registry.histogram("wk_cluster_channel_apply_batch_entries", "Entries with messages applied together.", SIZES),
         }
     }
@@ -178,9 +178,9 @@ pub struct Metrics {
     pub slot_propose: ProposeMetrics,
     /// Proposals of channel groups.
     pub channel_propose: ProposeMetrics,
-    /// Apply of slot groups.
+    /// Applied entries of slot groups.
     pub slot_apply: ApplyMetrics,
-    /// Apply of channel groups.
+    /// Applied entries of channel groups.
     pub channel_apply: ApplyMetrics,
     /// Open channel groups.
     pub channel_active: IntGauge,
@@ -204,7 +204,7 @@ pub struct Metrics {
     pub leaders: GaugeVec,
     /// Removed messages and their disk space.
     pub retention: RetentionMetrics,
-    /// Time of the last backup that was kept. 0: there is none. Unit: s since 1970.
+    /// Time of the last backup that its caller has stored. 0: there is none. Unit: s since 1970.
     pub backup: IntGauge,
     /// Log writer and databases.
     pub store: StoreMetrics,
@@ -244,7 +244,7 @@ pub const REQUEST_KINDS: [&str; 28] = [
     "news",
 ];
 
-/// Kinds of requests in flight. A stop waits for writes. It does not wait for the others, because a long poll may not end by itself.
+/// Kinds of requests in flight. A shutdown waits for writes. It does not wait for other requests, because a long poll may not end by itself.
 pub const OPEN_KINDS: [&str; 2] = ["write", "other"];
 
 impl Metrics {
@@ -284,7 +284,7 @@ impl Metrics {
                 removed: registry.counter_vec("wk_cluster_messages_removed_total", "Messages removed.", "why", &["limit", "request"]),
                 owed_bytes: registry.gauge("wk_cluster_reclaim_owed_bytes", "Bytes that removed messages still take on disk."),
                 rewritten_bytes: registry
-                    .counter("wk_cluster_reclaim_rewritten_bytes_total", "Bytes of files rewritten to give their room back."),
+                    .counter("wk_cluster_reclaim_rewritten_bytes_total", "Bytes of files rewritten to free disk space."),
                 clock_doubtful: registry
                     .gauge("wk_cluster_retention_clock_doubtful", "1 while limits remove nothing, because the clock may be wrong."),
             },
@@ -315,7 +315,7 @@ impl Metrics {
             syncs: registry.counter("wk_cluster_log_syncs_total", "Syncs of the raft log."),
             sync_items: registry.counter("wk_cluster_log_items_total", "Items written to the raft log."),
             sync_bytes: registry.counter("wk_cluster_log_bytes_total", "Bytes written to the raft log."),
-            sync_micros: registry.counter("wk_cluster_log_sync_microseconds_total", "Time that these syncs took, all together. Unit: us."),
+            sync_micros: registry.counter("wk_cluster_log_sync_microseconds_total", "Total time of the syncs of the raft log. Unit: us."),
             sync_micros_max: registry.gauge("wk_cluster_log_sync_max_microseconds", "Longest sync since the start. Unit: us."),
             queue_items: registry.gauge("wk_cluster_log_queue_items", "Items that wait to be written to the raft log."),
             queue_bytes: registry.gauge("wk_cluster_log_queue_bytes", "Bytes that wait to be written to the raft log."),
@@ -324,7 +324,7 @@ impl Metrics {
             disk_bytes: registry.gauge("db_disk_space_usage", "Bytes in files of both databases."),
             unflushed_bytes: registry
                 .gauge("wk_cluster_data_unflushed_bytes", "State that is only in memory and in the raft log. Unit: bytes."),
-            disk_free_bytes: registry.gauge("wk_cluster_disk_free_bytes", "Room on the disk of the data. Unit: bytes."),
+            disk_free_bytes: registry.gauge("wk_cluster_disk_free_bytes", "Free space on the data disk. Unit: bytes."),
             flushes: registry.counter("db_flush_count_total", "Flushes of the state to its files."),
             flush_last_ms: registry.gauge("wk_cluster_flush_last_milliseconds", "Time of the last flush. Unit: ms."),
         }

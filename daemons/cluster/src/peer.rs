@@ -8,11 +8,12 @@
 //! - pure decisions: [`state`] (reachability of nodes), [`places`] (their addresses), [`alike`] (differing settings);
 //! - [`twin`]: two machines with the same node number.
 //!
-//! Everything except the tunnels runs on one thread, so that neither requests nor groups delay a heartbeat. A single node starts none of this.
+//! Everything except the tunnels runs on one thread, which is separate from requests and raft groups, so that they never delay a heartbeat. A single
+//! node starts none of this.
 //!
 //! Invariants:
 //! - nothing but the handshake is read from a connection before its other side has authenticated itself;
-//! - a new connection from a node first ends the older one;
+//! - a new connection from a node first closes the older connection from that node;
 //! - each copy of a group has its own connection, so it never delays a heartbeat.
 
 mod alike;

@@ -21,7 +21,7 @@ const LOW_STEPS: i32 = 10;
 pub enum Priority {
     /// Priority of the process.
     Usual,
-    /// The threads run only when the CPU has nothing more important to do.
+    /// Lower priority (`nice`), so that other threads get the CPU first.
     Low,
 }
 
@@ -39,7 +39,7 @@ impl Priority {
         if self == Self::Low {
             // If this is refused, the reads compete with other threads.
             if let Err(err) = rustix::process::nice(LOW_STEPS) {
-                tracing::debug!(%err, "priority of a reader thread");
+                tracing::debug!(%err, "priority of a reader thread cannot be lowered");
             }
         }
     }
@@ -54,7 +54,7 @@ struct Queue {
 #[derive(Default)]
 struct Shared {
     queue: Mutex<Queue>,
-    /// Signals a new job, or the end.
+    /// Signals a new job, or the shutdown.
     work: Condvar,
 }
 

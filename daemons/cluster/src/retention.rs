@@ -1,8 +1,8 @@
 //! Removes messages because of limits, or on request of a backend, and frees their disk space.
 //!
-//! [`Walk`] checks the channels that this node leads at regular intervals. [`plan`] finds the messages over a limit. [`Removal`] removes these, and
-//! those that backends want to delete. It uses the raft log, so that every copy of a channel loses the same messages. [`Reclaim`] rewrites files with
-//! many removed messages. [`guard`] protects messages that no limit may remove. Description for operators: `docs/space.md`.
+//! [`Walk`] periodically checks the channels of the groups that this node leads. [`plan`] finds the messages over a limit. [`Removal`] removes these
+//! messages, and messages that a backend asks to delete. It uses the raft log, so that every copy of a channel loses the same messages. [`Reclaim`]
+//! rewrites files with many removed messages. [`guard`] protects messages that no limit may remove. Description for operators: `docs/space.md`.
 
 pub mod guard;
 pub mod limits;

@@ -87,13 +87,13 @@ pub async fn run(context: Context, file: Option<PathBuf>) -> Result<(), Failure>
     }
 }
 
-/// Waits until this node is found to have data that the other nodes have lost. Then gives up its own copies, and returns the reason for the exit. The
-/// next process copies the data of the other nodes.
+/// Waits until this node is found to have data that the other nodes have lost. Then discards this node's copies of these groups, and returns the
+/// reason for the exit. The next process copies the data of the other nodes.
 async fn replace_copies(groups: Groups) -> String {
     while !groups.any_differs() {
         sleep(STATE_EVERY).await;
     }
-    // Gives the other groups time to find the same, so that all are given up together.
+    // Give the other groups time to detect the same problem, so that all affected groups are discarded together.
     sleep(DIFFER_WITHIN).await;
     match groups.give_up(unix_ms()).await {
         Ok(()) => "this node has data that the others have lost: it begins anew, and takes whole copies of theirs".to_owned(),
@@ -127,8 +127,8 @@ async fn serve(context: &Context, engine: Arc<Engine>, metrics: &Metrics, waitin
             engine.stop_streams().await;
         }
     };
-    // Without the supervisor, under native systemd units, this process hosts the node table. The lock on the data folder ensures that no other one
-    // does.
+    // Without the supervisor, under native systemd units, this process hosts the node table. The lock on the data folder ensures that no other
+    // process hosts it.
     let hosting = context.native().then(|| Hosting::open(context)).transpose().or_exit(Exit::Temporary)?;
     let hosted = async {
         match hosting {
@@ -143,7 +143,7 @@ async fn serve(context: &Context, engine: Arc<Engine>, metrics: &Metrics, waitin
     let linked = async { context.serve_link(routes, ending).await.or_exit(Exit::Failed) };
     tokio::try_join!(linked, hosted)?;
     tracing::info!("neighbours are gone, closing the node");
-    // Writing acknowledged data has no time limit, however slow the disk is.
+    // The final flush of acknowledged data is not subject to the drain timeout, because the disk may be slow.
     context.closing();
     match Arc::try_unwrap(engine) {
         Ok(engine) => engine.close().await.or_exit(Exit::Failed),

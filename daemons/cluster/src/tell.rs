@@ -15,12 +15,12 @@ use crate::service::{MAJORITY, ROOM};
 /// Reported state of a component of this daemon.
 #[derive(Debug, Default, PartialEq)]
 struct Said {
-    /// Whether the component works. There may also be a text then.
+    /// Whether the component works. `text` may be set even if it does.
     serves: bool,
     text: Option<String>,
 }
 
-/// Reports until the process ends. The daemon stays ready, because everything else goes on.
+/// Updates the reports until the process ends. A reported problem does not make the daemon unready, because its other functions still work.
 pub(crate) async fn tell(context: Context, nodes: NodesService, mut refusal: watch::Receiver<Option<Refusal>>, metrics: ClusterMetrics) {
     let shutdown = context.shutdown_token();
     loop {
@@ -40,7 +40,7 @@ pub(crate) async fn tell(context: Context, nodes: NodesService, mut refusal: wat
     }
 }
 
-/// Whether messages can be stored. `full`: reason why this node has no space. This does not matter while another node serves.
+/// Whether messages can be stored. `full`: reason why this node has no space. A full local disk is not a failure while another node serves.
 fn room(reply: &NodesReply, full: Option<String>) -> Said {
     let elsewhere = Some(&reply.nothing_stored).filter(|why| !why.is_empty() && !reply.no_majority && reply.home != reply.node);
     match elsewhere {

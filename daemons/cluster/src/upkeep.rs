@@ -60,7 +60,7 @@ impl Upkeep {
         }
     }
 
-    /// Ends the process if a group has failed: a node that works in part does more harm than one that is gone.
+    /// Ends the process if a group has failed: a partly working node does more harm than a node that is down.
     fn failed_groups(&self) {
         if let Some(group) = self.dispatch.shards.groups().list().iter().find(|group| group.has_failed()) {
             tracing::error!(group = group.id().0, "group has failed, aborting");
@@ -90,7 +90,7 @@ impl Upkeep {
         let short = disk.is_full(self.disk_reserve_bytes.saturating_mul(2), self.gate.disk_is_short());
         if self.gate.set_disk_short(short) {
             match short {
-                true => tracing::warn!(free = disk.free, "a disk is short: what waits for backends goes, the oldest first"),
+                true => tracing::warn!(free = disk.free, "disk space is low: events that wait for backends are dropped, the oldest first"),
                 false => tracing::info!("the disk has room again"),
             }
         }
@@ -150,8 +150,8 @@ fn set(gauge: &IntGauge, value: u64) {
     gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
 }
 
-/// Enables new features for data of an older program, after this program has run on them for `after`. Only for a node alone. A cluster of several
-/// nodes waits for its operator, because the program of another node may be older.
+/// Enables new features after an upgrade, once this program has run for `after`. This happens only on a single node. In a cluster the operator must
+/// enable them, because another node may still run an older program.
 pub async fn raise_features(group: Group, agreed: SharedLayout, db: DataDb, after: Duration, stop: CancellationToken) {
     let mut pause = after;
     while agreed.members().home().is_none() && agreed.get().is_some_and(|layout| layout.features < ALONE) {
@@ -163,7 +163,8 @@ pub async fn raise_features(group: Group, agreed: SharedLayout, db: DataDb, afte
         match group.propose(Layout::raise(ALONE)).await {
             Ok(_) => {
                 tracing::info!(features = ALONE, "new features are in use: older programs refuse these data from now on");
-                // Writes the features to the state now. An older program then reports them, instead of stopping at an unknown command in the log.
+                // Writes the features to the state now. An older program then refuses the data with a clear error, instead of stopping at an unknown
+                // command in the log.
                 if let Err(error) = blocking_flush(&db).await {
                     abort_process(&error);
                 }
@@ -174,7 +175,7 @@ pub async fn raise_features(group: Group, agreed: SharedLayout, db: DataDb, afte
     }
 }
 
-/// Flushes the state when its part in memory is large or old enough. Then the log can be purged up to there.
+/// Flushes the state when the unflushed data are large or old enough, and then purges the flushed entries from the log.
 pub async fn flush_loop(groups: Groups, db: DataDb, every: Duration, metrics: Metrics, stop: CancellationToken) {
     let mut last = Instant::now();
     loop {

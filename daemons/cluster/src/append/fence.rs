@@ -1,10 +1,10 @@
 //! Fencing: only the newest known owner of a bucket may append (`docs/links-and-moves.md` §7).
 //!
-//! A channel worker takes over its buckets before it reads their journal. From then on, appends of older owners are refused here. Appends accepted
-//! before are ahead of the takeover in the queue, so they are also ahead of it in the log.
+//! A channel worker takes over its buckets before it reads their journal. From then on, appends of older owners are refused here. Appends that were
+//! accepted earlier are ahead of the takeover in the queue, so they are also ahead of it in the log.
 //!
-//! Owners are kept only in memory. After a restart of the cluster process this is safe: requests of dead owners were in its sockets and queues, and
-//! were lost with it. Only living owners connect again, and a restarted worker takes over before it reads.
+//! Owners are kept only in memory, so a restart of the cluster daemon forgets them. This is safe, because requests of dead owners were in the
+//! daemon's sockets and queues, and are lost too. Only living owners connect again, and a restarted worker takes over before it reads.
 
 use parking_lot::Mutex;
 use wk_proto::cluster::v1::Owner;
@@ -43,8 +43,8 @@ fn same_life(owner: &Owner, seen: &Owner) -> bool {
     (owner.slot, owner.born, owner.generation, owner.incarnation) == (seen.slot, seen.born, seen.generation, seen.incarnation)
 }
 
-/// Compares two owners. In the same slot, the process that started later is newer, whatever their epochs. In different slots the higher epoch is
-/// newer, because at each epoch a bucket belongs to only one slot.
+/// Compares two owners. A *slot* is a position in the pool of workers. In the same slot, the process that started later is newer, regardless of the
+/// epochs. For different slots, the owner with the higher epoch is newer, because in each epoch a bucket belongs to only one slot.
 fn is_newer(owner: &Owner, seen: &Owner) -> bool {
     if owner.slot == seen.slot { (owner.born, owner.generation) > (seen.born, seen.generation) } else { owner.epoch > seen.epoch }
 }
@@ -63,13 +63,13 @@ mod tests {
         let bucket = Bucket::of("g");
         assert!(fences.admit(bucket, &owner(0, 3, 5)));
         assert!(fences.admit(bucket, &owner(0, 3, 5)), "the same owner again");
-        assert!(!fences.admit(bucket, &owner(0, 2, 5)), "an earlier life");
-        assert!(!fences.admit(bucket, &owner(0, 2, 6)), "an earlier life with a newer table");
+        assert!(!fences.admit(bucket, &owner(0, 2, 5)), "an earlier process");
+        assert!(!fences.admit(bucket, &owner(0, 2, 6)), "an earlier process with a newer table");
         assert!(!fences.admit(bucket, &owner(1, 9, 5)), "another slot at the same epoch");
         assert!(!fences.admit(bucket, &owner(1, 9, 4)));
         assert!(fences.admit(bucket, &owner(1, 1, 6)), "the bucket moved");
-        assert!(!fences.admit(bucket, &owner(0, 3, 5)), "and its old owner is out");
-        assert!(fences.admit(bucket, &owner(1, 2, 6)), "the next life of the slot");
+        assert!(!fences.admit(bucket, &owner(0, 3, 5)), "the old owner is refused");
+        assert!(fences.admit(bucket, &owner(1, 2, 6)), "the next process of the slot");
         assert!(fences.admit(Bucket::of("other"), &owner(0, 1, 1)), "buckets are independent");
     }
 
@@ -89,9 +89,9 @@ mod tests {
         let fences = Fences::default();
         let bucket = Bucket::of("g");
         assert!(fences.admit(bucket, &owner(0, 1, 5)));
-        assert!(fences.admit(bucket, &owner(0, 1, 6)), "it has heard of the table that takes the bucket from it");
-        assert!(fences.admit(bucket, &owner(1, 1, 6)), "its next owner");
-        assert!(!fences.admit(bucket, &owner(0, 1, 6)), "from now on it is an old one");
+        assert!(fences.admit(bucket, &owner(0, 1, 6)), "the owner has seen the table that moves its bucket");
+        assert!(fences.admit(bucket, &owner(1, 1, 6)), "the next owner");
+        assert!(!fences.admit(bucket, &owner(0, 1, 6)), "the former owner is refused from now on");
         assert!(fences.admit(bucket, &owner(0, 1, 9)), "until it gets the bucket back");
     }
 
@@ -101,9 +101,9 @@ mod tests {
         let bucket = Bucket::of("g");
         assert!(fences.admit(bucket, &owner(0, 7, 5)));
         let next = Owner { born: 6, ..owner(0, 1, 6) };
-        assert!(fences.admit(bucket, &next), "first life under the new supervisor");
-        assert!(!fences.admit(bucket, &owner(0, 7, 6)), "the old life, which has heard of the new epoch");
+        assert!(fences.admit(bucket, &next), "first process under the new supervisor");
+        assert!(!fences.admit(bucket, &owner(0, 7, 6)), "the old process, which has seen the new epoch");
         let impostor = Owner { incarnation: 99, ..next };
-        assert!(!fences.admit(bucket, &impostor), "two lives cannot be born together");
+        assert!(!fences.admit(bucket, &impostor), "two processes cannot have the same generation");
     }
 }

@@ -10,7 +10,7 @@ use wk_proto::cluster::v1::Code;
 use crate::error::Refusal;
 use crate::limits::STORES_AGAIN_AFTER;
 
-/// Accepts writes, or has the refusal that writers get. Cheap to check.
+/// Stores whether writes are accepted and, if not, the refusal to return. Cheap to check.
 #[derive(Debug)]
 pub struct Gate {
     refusal: watch::Sender<Option<Refusal>>,
@@ -18,7 +18,7 @@ pub struct Gate {
     outage: Mutex<Outage>,
 }
 
-/// Tracks whether this node has been unable to store, so that another one should serve.
+/// Tracks whether this node has been unable to store, in which case another node should become the serving node.
 #[derive(Debug, Default)]
 struct Outage {
     /// Start of the current period in which nothing could be stored.
@@ -32,7 +32,7 @@ impl Outage {
     fn look(&mut self, now: Instant, why: Option<(String, Duration)>) {
         let Some((why, patience)) = why else {
             self.since = None;
-            // Keep the reason for a while, because a disk at its limit is soon full again.
+            // Keep the reason for a while, because a nearly full disk will probably fill up again soon.
             self.last.take_if(|(_, last)| now.duration_since(*last) >= STORES_AGAIN_AFTER);
             return;
         };

@@ -1,4 +1,4 @@
-//! Channel group of this node: its queue, the task that proposes its entries, and its raft group once this is open.
+//! Channel group of this node: its queue, the task that proposes its entries, and its raft group.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -22,7 +22,8 @@ use crate::limits::ENTRIES_IN_FLIGHT;
 use crate::metrics::{Metrics, Refused};
 use crate::node::{GroupPlace, SharedLayout};
 
-/// A channel group. Every shard has one. Its raft group is opened when this process starts if it has data, otherwise by its first request.
+/// A channel group. Every shard has one. If the group has data, its raft group is opened when this process starts. Otherwise the first request opens
+/// it.
 #[derive(Debug)]
 pub struct ChannelGroup {
     place: GroupPlace,
@@ -156,7 +157,7 @@ impl ChannelGroup {
         self.wake.notify_one();
         let mut closed = false;
         loop {
-            // Cancel-safe: a notification between two rounds is kept. If both branches are ready, the next round takes the other one.
+            // Cancel-safe: a notification between two rounds is kept. If both branches are ready, the one not chosen runs in the next round.
             tokio::select! {
                 () = self.wake.notified() => {}
                 () = stop.cancelled(), if !closed => {

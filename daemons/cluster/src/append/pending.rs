@@ -20,7 +20,7 @@ pub(super) struct PendingAppend {
 }
 
 impl PendingAppend {
-    /// Creates the value for a request with this number of channels.
+    /// `channels`: number of channels in the request.
     pub(super) fn new(channels: usize, answer: Answer) -> Self {
         Self { results: (0..channels).map(|_| OnceLock::new()).collect(), answer: Some(answer) }
     }
@@ -34,7 +34,7 @@ impl PendingAppend {
             }
         }
         let taken = self.results.get(at).is_some_and(|place| place.set(result).is_ok());
-        debug_assert!(taken, "channel {at} has a place, and one result");
+        debug_assert!(taken, "channel {at} must exist and get only one result");
     }
 
     /// Refuses the channel at index `at`.

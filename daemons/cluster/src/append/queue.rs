@@ -92,7 +92,8 @@ impl Queue {
     }
 }
 
-/// Items of the next raft entry, in order. They are removed first and copied later, so that the queue is not locked during the copy.
+/// Items of the next raft entry, in order. They are taken from the queue first and copied into the entry later, so that the queue is not locked
+/// during the copy.
 #[derive(Debug)]
 pub(super) struct Next {
     items: Vec<Item>,

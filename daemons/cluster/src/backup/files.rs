@@ -24,7 +24,7 @@ pub struct Beside {
     /// Folder with the data of plugins.
     pub plugin_data: PathBuf,
     pub file: Option<PathBuf>,
-    /// Settings that protect this node, and that a restored node needs too.
+    /// Security settings of this node, which a restored node needs too.
     pub protections: Vec<String>,
 }
 
@@ -81,8 +81,8 @@ impl Beside {
     }
 }
 
-/// Copies the API's records of erased people, and its ledger of changes. Call it before the database is copied. Otherwise a record could say that a
-/// person is erased while the copied database still has their data.
+/// Copies the API's records of erased people, and its audit log (the *ledger*). Call it before the database is copied. Otherwise a record could say
+/// that a person is erased while the copied database still has their data.
 pub(super) fn records(data: &Path, copy: &Path) -> Result<Vec<Source>, BackupError> {
     // If the ledger is rotated in between, its entries appear twice, but none is missing.
     let ledgers = ["api/ledger", "api/ledger.1"].map(|name| one(name.to_owned(), data.join(name)));

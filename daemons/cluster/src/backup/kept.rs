@@ -44,7 +44,7 @@ impl Kept {
     /// The record could not be written, and is lost when the process ends.
     pub fn put(&self, moment_ms: u64, bytes: u64) -> io::Result<()> {
         let mut newest = self.newest.lock();
-        // If the known backup has a time in the future, from a wrong clock, any other one replaces it.
+        // If the recorded time is in the future, the clock was wrong. Then any new backup replaces the record.
         let now_ms = u64::try_from(unix_ms()).unwrap_or(0);
         if moment_ms < newest.0 && newest.0 <= now_ms {
             return Ok(());

@@ -53,7 +53,7 @@ fn rest(time: Duration) {
     std::thread::sleep(time);
 }
 
-/// Disk that has the database.
+/// Checks the free space on the disk of the database.
 #[derive(Debug, Clone)]
 pub(super) struct Room {
     pub(super) folder: PathBuf,
@@ -73,16 +73,17 @@ impl Room {
                 let free = disk.free >> 20;
                 let reserve = self.reserve_bytes >> 20;
                 let text = format!(
-                    "the disk of {folder} has {free} MB left. A backup keeps what the node removes meanwhile, so it ends before messages are refused, at {reserve} MB (storage.diskReserve): make room"
+                    "the disk of {folder} has {free} MB left. Deleted files keep using space during a backup, so the \
+                     backup stops early: below {reserve} MB (storage.diskReserve) messages would be refused. Free some disk space"
                 );
                 Err(io::Error::new(io::ErrorKind::StorageFull, text))
             }
-            // If the free space cannot be read, the backup continues. Other code watches the disk too.
+            // If the free space cannot be read, the backup continues. The upkeep task also monitors the disk.
             _ => Ok(()),
         }
     }
 
-    /// Checks that there is also enough disk space for a copy of the database, which has this size.
+    /// Like [`Self::check`], but also requires space for a copy of the database. `bytes`: size of the database.
     ///
     /// # Errors
     /// See [`Self::check`].
@@ -112,7 +113,7 @@ impl Room {
 pub(super) struct PartWriter<'a> {
     out: &'a Out,
     room: &'a Room,
-    /// Size of the whole backup. 0 after it was sent with the first part.
+    /// Size of the whole backup. Sent with the first part, and 0 afterwards.
     total: u64,
     piece: Vec<u8>,
     sent: u64,

@@ -1,5 +1,5 @@
-//! Lists channels by the time of their oldest message, the newest first. The time is in the channel's row, so each row is read once, and nothing
-//! else.
+//! Lists channels by the time of their oldest message, the newest first. This time is stored in the channel's row, so only the channel rows are read,
+//! each once.
 
 use std::collections::BTreeMap;
 

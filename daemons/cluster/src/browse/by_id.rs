@@ -1,8 +1,8 @@
 //! Lists channels by id, with a time limit.
 //!
-//! A filter may match only few of very many channels, anywhere in the buckets. So the buckets are searched in groups. When the time is over, the
-//! answer contains channels of the buckets that were searched. The next pages first list the other channels of these buckets, and then continue with
-//! the remaining buckets. So every channel appears once.
+//! A filter may match only a few of very many channels, in any bucket. So the buckets are searched in batches. If the time limit is reached, the page
+//! contains only channels of the buckets searched so far. The following pages first finish these buckets, and then continue with the remaining
+//! buckets. So every channel appears exactly once.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ use crate::shard::keys;
 
 /// Number of buckets that are read between two checks of the time.
 const TOGETHER: u16 = 16;
-/// First byte of a page position that includes its range of buckets. Other positions begin with a channel type, which is never 0.
+/// First byte of a page cursor that includes a range of buckets. Other cursors begin with a channel type, which is never 0.
 const PART: u8 = 0;
 
 /// Sorted channels, without duplicates.
@@ -32,7 +32,7 @@ fn within(db: &DataDb, request: &pb::ChannelsRequest, all: &Buckets, limit: usiz
     for from in part.clone().step_by(usize::from(TOGETHER)) {
         let to = from.saturating_add(TOGETHER - 1).min(*part.end());
         look(db, request, &Buckets(from..=to), &mut first)?;
-        // A later page must search the same buckets as the page before, which had enough time for them.
+        // Only the first page of a bucket range may stop early. Later pages must search the same buckets as the first.
         if after.is_none() && begun.elapsed() >= time {
             part = *part.start()..=to;
             break;
@@ -65,7 +65,7 @@ fn look(db: &DataDb, request: &pb::ChannelsRequest, buckets: &Buckets, first: &m
                     .ok_or_else(shape)?,
             };
             if request.r#type != 0 && request.r#type != kind {
-                // In the other places the channel type comes first, so no further row can match.
+                // In places 0 and 1 (see `PLACES`) the key begins with the channel type, so the other rows of this type can be skipped.
                 return Ok(place == 2);
             }
             first.offer((id, kind), id.len(), || Ok(fresh(db, bucket, place, key)?.map(|(_, id)| id)))
@@ -74,7 +74,7 @@ fn look(db: &DataDb, request: &pb::ChannelsRequest, buckets: &Buckets, first: &m
     Ok(())
 }
 
-/// Decodes the buckets of a page, and the name after which it begins.
+/// Decodes a page cursor: the buckets to search, and the name after which the page begins.
 fn decode(place: &[u8], all: &Buckets) -> Result<(Buckets, Option<Name>), Refusal> {
     let name = |bytes: &[u8]| bytes.split_first().map(|(kind, id)| (String::from_utf8_lossy(id).into_owned(), u32::from(*kind)));
     let Some(part) = place.strip_prefix(&[PART]) else { return Ok((Buckets(all.0.clone()), name(place))) };

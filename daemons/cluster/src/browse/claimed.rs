@@ -1,4 +1,4 @@
-//! Lists channels that an import has claimed, for the case that the import has lost its own records. Reads all channel rows.
+//! Lists channels that an import has claimed. An import needs this list if it has lost its own records. Reads all channel rows.
 
 use std::time::Instant;
 
@@ -10,7 +10,7 @@ use super::search::log_of;
 use crate::error::Refusal;
 use crate::limits::SORTED_TIME;
 
-/// Claimed channels from a bucket on. Ends early after [`SORTED_TIME`].
+/// Lists the claimed channels of `bucket` and all later buckets. Ends early after [`SORTED_TIME`].
 pub(super) fn channels(db: &DataDb, request: &pb::ChannelsRequest, bucket: Bucket, limit: usize) -> Result<pb::ChannelsReply, Refusal> {
     let begin = bucket.index().to_be_bytes();
     let from = if request.after.is_empty() { begin.to_vec() } else { [&request.after[..], &[0]].concat() };

@@ -17,7 +17,7 @@ pub fn find(db: &DataDb, request: &pb::FindRequest) -> Result<pb::FindReply, Ref
     Ok(look(db, request, COMPARED_MAX)?.unwrap_or_default())
 }
 
-/// Like [`find()`], but compares fewer than [`COMPARED_QUICKLY`] messages. `None`: more are needed, so [`find()`] must be used.
+/// Like [`find()`], but compares fewer than [`COMPARED_QUICKLY`] messages. Returns `None` if that is not enough. Then [`find()`] must be used.
 pub fn find_quickly(db: &DataDb, request: &pb::FindRequest) -> Result<Option<pb::FindReply>, Refusal> {
     look(db, request, COMPARED_QUICKLY)
 }
@@ -79,7 +79,7 @@ struct Answer {
 }
 
 impl Answer {
-    /// Adds the messages with these sequence numbers. `None`: the message was not found. True: the answer is full.
+    /// Adds the messages with these sequence numbers. `None` in `seqs` stands for a message that was not found. Returns true if the answer is full.
     fn add(&mut self, log: &Log<'_>, seqs: impl Iterator<Item = Option<u64>>) -> Result<bool, Refusal> {
         for seq in seqs {
             if let Some((seq, row)) = seq.map(|seq| log.get(seq)).transpose()?.flatten() {

@@ -13,8 +13,8 @@ use wk_store::{Cf, Direction, StoreError, keys};
 use super::log::{ID_TIME_SHIFT, Log, id_second, shape};
 use crate::channel::rows::decode_place;
 
-/// Largest difference between the ids of two messages that are stored in the wrong order. Ids may wait before their use, and messages may wait while
-/// a process is replaced.
+/// Largest difference between the ids of two messages that are stored in the wrong order. This happens because an id may be created some time before
+/// it is used, and a message may be delayed while a process restarts.
 const SPREAD: i64 = 30_000 << ID_TIME_SHIFT;
 /// Number of messages on each side of the expected position that are read before a longer search.
 const BESIDE: u64 = 32;
@@ -28,7 +28,7 @@ const FEW: usize = 16;
 pub(super) struct Looked<K> {
     /// Sequence numbers of the messages that were found.
     pub(super) found: HashMap<K, u64>,
-    /// Number of requested ids or client numbers that were searched, from the first one on.
+    /// Number of ids or client numbers that were searched, counted from the start of the request.
     pub(super) names: usize,
     /// Whether the search ended at its limit. Then messages that were not found may still exist.
     pub(super) is_cut: bool,
@@ -39,9 +39,9 @@ pub(super) struct Looked<K> {
 pub(super) struct Wanted {
     /// Ranges in ascending order, without overlaps. Each has the number of messages found in it.
     ranges: Vec<(RangeInclusive<i64>, usize)>,
-    /// Number of ranges that the pass has left behind. They can only get further messages that were in flight for unusually long.
+    /// Number of ranges that the scan has passed. A later message can match one of them only if it was in flight for unusually long.
     passed: usize,
-    /// Number of these ranges without a message.
+    /// Number of passed ranges in which no message was found.
     missing: usize,
     /// Id and sequence number of each message that was found.
     found: Vec<(i64, u64)>,
@@ -60,12 +60,12 @@ impl Wanted {
         Self { ranges: apart, passed: 0, missing: 0, found: Vec::new() }
     }
 
-    /// Smallest id of the ranges that the pass has not left behind.
+    /// First id of the first range that the scan has not passed yet.
     fn next(&self) -> Option<i64> {
         self.ranges.get(self.passed).map(|(range, _)| *range.start())
     }
 
-    /// Smallest id of a range that was left behind without a message.
+    /// First id of the first passed range in which no message was found.
     fn missing(&self) -> Option<i64> {
         let passed = self.ranges.iter().take(self.passed);
         passed.filter(|(_, messages)| *messages == 0).map(|(range, _)| *range.start()).next()
@@ -94,7 +94,8 @@ fn id_of(row: &[u8]) -> Result<i64, StoreError> {
 }
 
 impl Log<'_> {
-    /// Finds messages by id. At most `rows` are compared: first near the expected position of each id, then in one pass for all others.
+    /// Finds messages by id. Compares at most `rows` messages. First looks near the expected position of each id, then searches for the remaining ids
+    /// in one scan.
     pub(super) fn by_ids(&self, ids: &[i64], rows: usize) -> Result<Looked<i64>, StoreError> {
         let mut looked = Looked { found: self.indexed(ids)?, names: ids.len(), is_cut: false };
         let searches = ids.len().saturating_mul(ROWS_OF_SEARCH) < self.len();
@@ -149,7 +150,8 @@ impl Log<'_> {
         Ok(found)
     }
 
-    /// Expected position of an id: the ids from there on are not smaller, except for messages that were in flight together.
+    /// Expected sequence number of an id. Messages from this position on have the same or a larger id, except for messages that were in flight
+    /// together.
     fn place(&self, id: i64) -> Result<u64, StoreError> {
         if self.row.last_message_id < id.saturating_sub(SPREAD) {
             return Ok(self.row.last_seq + 1);
@@ -180,8 +182,8 @@ impl Log<'_> {
         fault.map(|()| found)
     }
 
-    /// Searches the parts of the log where the wanted ids are expected. With `late` it searches again for missing ones, because a message may have
-    /// been in flight for hours. False: the limit of `rows` was reached.
+    /// Searches the parts of the log where the wanted ids are expected. If `late` is set, a second scan looks for the ids that are still missing,
+    /// because a message may have been in flight for hours. Returns false if the limit of `rows` was reached.
     fn walk(&self, wanted: &mut Wanted, rows: usize, late: bool) -> Result<bool, StoreError> {
         let (mut from, mut left) = (self.row.first_seq, rows);
         while let Some(next) = wanted.next() {

@@ -11,7 +11,7 @@ use crate::error::Refusal;
 use crate::limits::{ANSWER_BYTES_MAX, ROWS_MAX};
 use crate::shard::keys::{self, ListPlace};
 
-/// Number of places where the database has channels. In this order: their log, their subscriber count, their settings.
+/// Number of *places*: kinds of rows in which a channel can appear. Place 0 is the row of its log, 1 its subscriber count, and 2 its settings.
 pub(super) const PLACES: u8 = 3;
 
 /// Channel type and id.
@@ -58,7 +58,7 @@ pub fn channels(db: &DataDb, request: &pb::ChannelsRequest) -> Result<pb::Channe
     Ok(reply)
 }
 
-/// Column family and prefix of the rows in one of these places.
+/// Column family and key prefix of the rows of a place, see [`PLACES`].
 pub(super) fn range(bucket: Bucket, place: u8) -> (Cf, Vec<u8>) {
     match place {
         0 => (Cf::Chan, bucket.index().to_be_bytes().to_vec()),
@@ -67,7 +67,8 @@ pub(super) fn range(bucket: Bucket, place: u8) -> (Cf, Vec<u8>) {
     }
 }
 
-/// Returns the channel of a key. `key`: the key without its prefix. `None`: the channel was already found in an earlier place, or by its other log.
+/// Returns the channel of a key. `key`: the key without its prefix. `None`: the key is a duplicate, because the channel also appears in an earlier
+/// place, or because this is the command log of a channel that also has a normal log.
 pub(super) fn fresh(db: &DataDb, bucket: Bucket, place: u8, key: &[u8]) -> Result<Option<Channel>, Refusal> {
     let shape = || StoreError::Shape { what: "key of a channel" };
     let found = match place {

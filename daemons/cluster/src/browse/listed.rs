@@ -1,8 +1,8 @@
 //! Lists sorted by age, the newest entry first: channels by their oldest message, rows of a table by a time in them, and all bans and mutes.
 //!
-//! Rows are stored by id, so the newest ones cannot be found directly. [`Ages`] reads the ids and times of a list with the first request, and keeps
+//! Rows are stored by id, so the newest ones cannot be found directly. [`Ages`] reads the ids and times of a list on the first request, and keeps
 //! them in memory. [`DataDb::changes`] tells in which buckets rows were added or removed since then, and only these are read again. So a page costs a
-//! pass through the cached times, and reads of the rows that it shows. Messages and changes have no extra cost.
+//! pass through the cached times, and reads of the rows that it shows. Writes have no extra cost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ const BAN: u8 = 1;
 /// Flag of a disbanded channel.
 const DISBAND: u8 = 2;
 
-/// Cached facts about an entry.
+/// Cached fields of a list entry.
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     /// Sort key, see [`listed_place`].
@@ -89,7 +89,7 @@ impl Known {
         }
     }
 
-    /// Whether an entry is still valid. Expired bans and mutes stay in their rows.
+    /// Whether an entry is still valid. The check is needed because expired bans and mutes are not deleted from the database.
     fn holds(&self, n: usize, now_ms: i64) -> bool {
         self.ends.get(n).is_none_or(|end_ms| *end_ms > now_ms)
     }
@@ -104,7 +104,7 @@ impl Known {
         self.entries.iter().map(|entry| (self.id(entry), entry.sub))
     }
 
-    /// For channels with messages: whether this channel is one of them. The entries are sorted by type and id, as their rows are.
+    /// For channels with messages: whether the list contains this channel. The entries are sorted by type and id, as their rows are.
     pub(super) fn has(&self, id: &str, kind: u8) -> bool {
         self.entries.binary_search_by(|entry| (entry.sub, self.id(entry)).cmp(&(kind, id))).is_ok()
     }
@@ -124,7 +124,7 @@ impl Known {
     }
 }
 
-/// Facts about an entry, as read from its row.
+/// Fields of an entry, as read from its row.
 #[derive(Default)]
 struct Described<'a> {
     id: &'a str,
@@ -164,7 +164,7 @@ fn described<'a>(listed: Listed, key: &'a [u8], value: &[u8]) -> Result<Option<D
 /// Combines a ban and a mute: the later start and the later end.
 fn barred(row: &pb::ChannelInfoRow) -> Described<'static> {
     let bars = [(row.ban, &row.banned), (row.send_ban, &row.muted)].into_iter().filter(|(holds, _)| *holds);
-    // Bans and mutes set by the first version of the routes have no times.
+    // Bans and mutes that were set through the first version of the HTTP API have no times.
     let times = bars.map(|(_, bar)| bar.as_ref().map_or((row.updated_at_ms, 0), |bar| (bar.since_ms, bar.until_ms)));
     times.fold(Described { end_ms: Some(0), ..Described::default() }, |all, (since_ms, until_ms)| {
         let end_ms = if until_ms == 0 { i64::MAX } else { until_ms };
@@ -228,7 +228,8 @@ impl Ages {
     /// Passes the cached channels with messages, and those with settings, to `look`.
     ///
     /// # Errors
-    /// [`Refusal`]: there are too many channels, or not enough time to read the missing ones. The next request continues.
+    /// [`Refusal`]: there are too many channels, or the time ran out while the cache was updated. In the second case, the next request continues the
+    /// update.
     pub(super) fn logs_and_settings<T>(
         &self,
         db: &DataDb,
@@ -240,7 +241,7 @@ impl Ages {
         refresh(&mut lists, db, Listed::Settings, until)?;
         match (lists.get(&Listed::Logs), lists.get(&Listed::Settings)) {
             (Some(logs), Some(settings)) => Ok(look((logs, settings))),
-            _ => Err(Refusal::too_large("there are too many channels to know all of them")),
+            _ => Err(Refusal::too_large("there are too many channels to keep their list in memory")),
         }
     }
 
@@ -254,7 +255,8 @@ impl Ages {
             let marks = (u8::from(request.ban) * BAN) | (u8::from(request.disband) * DISBAND);
             request.sub.is_none_or(|sub| sub == u32::from(entry.sub)) && entry.marks & marks == marks
         };
-        // Keeps the nearest entries, as distance, bucket and index. One entry more than the limit shows that a next page exists.
+        // Keeps the entries nearest to the start of the page, as (distance, bucket, index). One entry more than the limit shows that a next page
+        // exists.
         let (mut kept, mut total) = (BTreeSet::new(), 0);
         for (bucket, known) in known.iter().enumerate() {
             for (n, entry) in known.entries.iter().enumerate().filter(|(n, entry)| fits(entry) && known.holds(*n, now_ms)) {
@@ -281,7 +283,7 @@ impl Ages {
     }
 }
 
-/// Reads the buckets again in which something has changed, and returns their number. If the time is over, the buckets read so far are kept.
+/// Reloads the buckets that have changed, and returns their number. If the deadline passes, fails but keeps the buckets that were already reloaded.
 fn refresh(lists: &mut Lists, db: &DataDb, listed: Listed, until: Instant) -> Result<usize, Refusal> {
     let (buckets, mut read) = (lists.entry(listed).or_default(), 0);
     buckets.resize_with(usize::from(BUCKETS), Known::default);
@@ -291,7 +293,7 @@ fn refresh(lists: &mut Lists, db: &DataDb, listed: Listed, until: Instant) -> Re
             continue;
         }
         if Instant::now() > until {
-            return Err(Refusal::too_large("the list took too long: the next question for it goes on"));
+            return Err(Refusal::too_large("the list took too long: repeat the request to continue"));
         }
         bytes -= known.bytes();
         *known = Known::read(db, listed, bucket)?;
@@ -302,7 +304,7 @@ fn refresh(lists: &mut Lists, db: &DataDb, listed: Listed, until: Instant) -> Re
             return Err(Refusal::too_large("there are too many entries to sort them by time"));
         }
     }
-    // All lists together may use the memory of one list of the largest size.
+    // The memory limit also applies to all lists together. If it is exceeded, the other lists are dropped.
     if lists.values().flatten().map(Known::bytes).sum::<usize>() > AGES_BYTES_MAX {
         lists.retain(|other, _| *other == listed);
     }
@@ -399,7 +401,7 @@ mod tests {
         assert_eq!((ids.as_str(), more), ("first", false));
         assert_eq!(ask(pb::NewestRequest { sub: Some(1), ..Default::default() }).0, "both first");
         let key = pb::RowKey { table: pb::Table::Barred.into(), id: "both".into(), sub: 1 };
-        assert!(keys::row(&key).is_err(), "nothing is written there");
+        assert!(keys::row(&key).is_err(), "this table cannot be written");
     }
 
     #[test]

@@ -11,8 +11,8 @@ use crate::channel::rows::{ChanRow, decode_seq};
 use crate::ids::EPOCH_MS;
 use crate::limits::SAME_NUMBER_MAX;
 
-/// Longest time by which a message may have an earlier time than the one before it. Such messages were imported from the original server, which took
-/// the time before it ordered its messages. Unit: s.
+/// Maximum amount by which the timestamp of a message may be earlier than that of the previous message. This happens with messages imported from the
+/// original server, which assigned timestamps before sequence numbers. Unit: s.
 const FALL_S: i64 = 60;
 
 /// Number of low bits in a message id that are not part of its time.
@@ -61,15 +61,15 @@ impl Log<'_> {
         Ok(row.map(|row| (seq, row)))
     }
 
-    /// Smallest sequence number that was stored at `second` or later. If there is none, one more than the last. If the clock was set back by more
-    /// than [`FALL_S`], several positions are possible, and one of them is returned.
+    /// Smallest sequence number that was stored at `second` or later. If there is none, returns the last sequence number plus one. If the clock was
+    /// set back by more than [`FALL_S`], several positions are possible, and one of them is returned.
     pub(crate) fn since(&self, second: i64) -> Result<u64, StoreError> {
         let near = self.about(second.saturating_sub(FALL_S))?;
         Ok(self.find_time(near, Direction::Forward, |stored| stored >= second)?.unwrap_or(self.row.last_seq + 1))
     }
 
-    /// One more than the largest sequence number that was stored before `second`. If there is none, the first one. The same limit applies as for
-    /// [`Self::since`].
+    /// One more than the largest sequence number that was stored before `second`. If there is none, returns the first sequence number. As with
+    /// [`Self::since`], the result is ambiguous if the clock was set back by more than [`FALL_S`].
     pub(crate) fn until(&self, second: i64) -> Result<u64, StoreError> {
         if self.row.last_ms.div_euclid(1000) < second {
             return Ok(self.row.last_seq + 1);
@@ -104,7 +104,8 @@ impl Log<'_> {
         Ok(to.saturating_sub(from).saturating_sub(gone::count(self.db, self.bucket, &self.row, &(from..to))?))
     }
 
-    /// Binary search: smallest sequence number whose message is "later", if all before it are not. If there is none, one more than the last.
+    /// Binary search for the first sequence number whose message satisfies `is_later`. All messages after it must satisfy `is_later` too. If there is
+    /// none, returns the last sequence number plus one.
     pub(super) fn first_where(&self, is_later: impl Fn(&[u8]) -> Result<bool, StoreError>) -> Result<u64, StoreError> {
         let (mut low, mut high) = (self.row.first_seq, self.row.last_seq + 1);
         while low < high {
@@ -128,7 +129,7 @@ impl Log<'_> {
         Ok(nearest)
     }
 
-    /// Estimated size of messages in files. Messages of the last seconds may be missing. `to` is exclusive. Unit: bytes.
+    /// Estimated size of messages in files. Messages that are not flushed yet do not count. `to` is exclusive. Unit: bytes.
     pub(crate) fn bytes(&self, from: u64, to: u64) -> u64 {
         let key = |seq| keys::msg(self.bucket, ChannelNumber(self.row.number), seq);
         self.db.range_bytes(Cf::Msg, &key(from), &key(to))

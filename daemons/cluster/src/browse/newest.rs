@@ -1,7 +1,7 @@
 //! Lists channels by their last activity: the newest message, or the creation of the channel.
 //!
-//! If an id prefix is given, all matching channels are read, up to a limit. Without one, [`Ages`] knows the time of the newest message in each
-//! bucket, so only the buckets with channels for this page are read. The cost does not depend on the number of channels.
+//! If an id prefix is given, all matching channels are read, up to a limit. Without a prefix, only the buckets that can contribute to the page are
+//! read, because [`Ages`] caches the time of the newest message in each bucket. The cost does not depend on the number of channels.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ use crate::shard::keys;
 /// Time, id and type: the sort order of an answer.
 type SortKey = (Reverse<i64>, String, u32);
 
-/// Channels without duplicates. The request has their id prefix, their type, and the start of the page.
+/// Returns one page of channels, without duplicates. The request gives the id prefix, the channel type, and the start of the page.
 ///
 /// # Errors
 /// [`Refusal`], also when more than [`NEWEST_CHANNELS_MAX`] channels have this prefix.
@@ -177,7 +177,7 @@ fn of_all(
 }
 
 fn is_of_demo(id: &str) -> bool {
-    // The prefix check sorts out most channels quickly. The names of demo users have the same prefix.
+    // The prefix check rejects most channels quickly. The names of demo users have the same prefix.
     id.starts_with("demo-") && demo::session(person_parts(id).map_or(id, |(one, _)| one)).is_some()
 }
 

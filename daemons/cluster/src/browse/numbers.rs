@@ -16,7 +16,7 @@ use crate::shard::read::scan;
 
 /// Maximum number of members that are tried as senders. It is lower when many numbers are requested.
 const MEMBERS_MAX: usize = 1_000;
-/// Number of messages by which the search goes back in each step. Within a step it reads forwards, which is faster.
+/// The search moves backwards through the log in chunks of this many messages. It reads each chunk forwards, which is faster.
 const PART: u64 = 4_096;
 
 /// Newest messages with these client numbers, of any sender. At most `rows` messages are compared, the newest ones first.
@@ -61,7 +61,7 @@ fn members(log: &Log<'_>, channel: &pb::ChannelRef, most: usize) -> Result<Vec<S
     Ok(members.into_iter().map(|member| member.uid).collect())
 }
 
-/// Searches the log backwards until every number was found. False: the limit of `rows` was reached.
+/// Searches the log backwards until every number was found. Returns false if the limit of `rows` was reached.
 fn compare<'a>(log: &Log<'_>, mut rest: HashSet<&'a str>, rows: usize, found: &mut HashMap<&'a str, u64>) -> Result<bool, StoreError> {
     let (mut end, mut left) = (log.row.last_seq + 1, rows as u64);
     while !rest.is_empty() && end > log.row.first_seq {

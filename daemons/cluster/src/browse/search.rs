@@ -19,7 +19,7 @@ use crate::channel::rows::{ChanRow, seq_u32};
 use crate::error::Refusal;
 use crate::limits::{ANSWER_BYTES_MAX, COMPARED_MAX, SEARCH_LIMIT_MAX, SEARCH_ROWS_MAX, SEARCH_TIME};
 
-/// Number of messages that are read from a log at once: at first, and at most.
+/// Initial and maximum number of messages in one read from a log.
 const READ_ROWS: (usize, usize) = (4, 256);
 
 /// Position of a message in the sort order.
@@ -74,8 +74,8 @@ impl<'a> Search<'a> {
         left.map_or(Ok(()), |_| Err(Refusal::too_large("there are too many channels to search through all of them: name one")))
     }
 
-    /// Passes logs to `each` while it returns true. Begins after the channel `after`, unless the request names a channel. If the time is over,
-    /// returns the last channel that was searched.
+    /// Passes logs to `each` while it returns true. Begins after the channel `after`, unless the request names a channel. If the time limit is
+    /// reached, returns the last channel that was searched.
     fn logs_behind(
         &self,
         after: Option<&pb::ChannelRef>,
@@ -148,7 +148,7 @@ impl<'a> Search<'a> {
             if let Some(row) = row.filter(|(_, row)| self.fits(row)) {
                 bytes += row.1.len();
                 if bytes > ANSWER_BYTES_MAX && !found.is_empty() {
-                    return Err(Refusal::too_large("what is found does not fit one answer: name a channel"));
+                    return Err(Refusal::too_large("the results do not fit in one answer: name a channel"));
                 }
                 found.insert(at(&log, &row)?, (channel, row));
             }
@@ -197,7 +197,7 @@ impl<'a> Search<'a> {
         let mut is_cut = false;
         let request = self.request;
         let takes_all = request.from_uid.is_empty() && request.client_msg_no.is_empty() && request.payload.is_empty();
-        // Without a filter every log has at least one result, so no more logs than results are needed.
+        // Without a filter every log yields at least one result, so at most `limit` logs are needed.
         let most = if takes_all { usize::try_from(request.limit).unwrap_or(usize::MAX) } else { SEARCH_ROWS_MAX };
         self.logs(|log, channel| {
             let Some(first) = begin(&log, from, newer)? else { return Ok(()) };
@@ -287,7 +287,7 @@ fn begin(log: &Log<'_>, from: Option<At>, newer: bool) -> Result<Option<At>, Sto
                 from.seq.saturating_sub(1)
             }
         }
-        // For equal times the order of channels decides: those after the channel of `from` count as newer.
+        // If the times are equal, the order of the channels decides: messages of channels after the channel of `from` count as newer.
         Some(from) => {
             let second = if own > from.channel { from.second } else { from.second + 1 };
             if newer { log.since(second)? } else { log.until(second)?.saturating_sub(1) }

@@ -1,8 +1,8 @@
-//! Lists over many buckets, sorted by id. The ids may have a given prefix.
+//! Lists rows of many buckets, sorted by id and optionally filtered by an id prefix.
 //!
-//! In a bucket, keys begin with a header of fixed size (channel type or length of the id), and are then sorted by id. For each header the search
-//! jumps to the first wanted id, and leaves at the first id that is not needed. So the cost is one search for each bucket and header, not for each
-//! row.
+//! In a bucket, keys begin with a header of fixed size (channel type or length of the id), and are then sorted by id. For each header, the search
+//! seeks to the first wanted id and stops at the first id that is not needed. So the cost is one seek per bucket and header, and does not grow with
+//! the number of rows.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -44,7 +44,7 @@ pub(super) fn rows(db: &DataDb, request: &pb::RowsRequest, buckets: &Buckets, li
     Ok(pb::RowsReply { more: first.bound.is_some(), rows: first.kept.into_iter().map(row).collect(), sorted: true })
 }
 
-/// Collects the first entries after a name.
+/// Collects the first `limit` entries that are sorted after the name `after`.
 pub(super) struct First<T> {
     limit: usize,
     after: Option<Name>,
@@ -62,7 +62,7 @@ impl<T> First<T> {
         Self { limit, after, start, kept: BTreeMap::new(), bytes: 0, bound: None }
     }
 
-    /// Keeps an entry if it belongs to the answer. `false`: neither this entry nor a later one does.
+    /// Keeps an entry if it belongs to the answer. Returns `false` if the answer has no room for this entry or any later one.
     pub(super) fn offer(
         &mut self,
         (id, sub): (&str, u32),
@@ -117,7 +117,7 @@ impl Keys<'_> {
         db.skip(self.cf, &begin(&at.1), &store_keys::prefix_end(&last), |key, value| {
             let Some(rest) = key.strip_prefix(&at.1[..]) else {
                 if Instant::now() > until {
-                    fault = Err(Refusal::too_large("the list took too long: ask for ids with a longer beginning"));
+                    fault = Err(Refusal::too_large("the list took too long: use a longer id prefix"));
                     return Step::End;
                 }
                 index += 1;
@@ -133,7 +133,8 @@ impl Keys<'_> {
             };
             let search = |lead: &[u8]| [&at.1[..], lead, start.as_bytes()].concat();
             if id < start.as_bytes() {
-                // Bytes after the id can put a key behind that of a longer id. So only jump forwards.
+                // Because of the bytes after the id, this key may already be sorted after the seek target. Seek only forwards, to avoid an endless
+                // loop.
                 return Some(search(lead)).filter(|first| key < &first[..]).map_or(Step::Next, Step::To);
             }
             let more = if id.starts_with(prefix.as_bytes()) { take(at.0, rest, value) } else { Ok(false) };

@@ -5,7 +5,7 @@ use hashbrown::HashMap;
 use super::rows::ChanRow;
 
 /// Bounded map from `chan` key to row, with two generations. When the young generation is full, it replaces the old one, which is dropped. So the
-/// `capacity` last used rows always stay cached.
+/// `capacity` most recently used rows always stay cached.
 ///
 /// INVARIANT: nothing is dropped between [`ChanCache::put`] and the next [`ChanCache::trim`], so rows of a batch that is not written yet are always
 /// found here.
@@ -18,7 +18,7 @@ pub struct ChanCache {
 }
 
 impl ChanCache {
-    /// Creates a cache for the `capacity` last used rows, and at most as many older ones.
+    /// Creates a cache that keeps the `capacity` most recently used rows, plus up to `capacity` older rows.
     pub fn new(capacity: usize) -> Self {
         Self { young: HashMap::new(), old: HashMap::new(), capacity: capacity.max(1) }
     }
@@ -44,7 +44,7 @@ impl ChanCache {
         }
     }
 
-    /// Drops rows over the bound. Must be called only after the batch is written.
+    /// Drops the old generation if the young generation is full. Must be called only after the batch is written.
     pub fn trim(&mut self) {
         if self.young.len() >= self.capacity {
             self.old = std::mem::take(&mut self.young);

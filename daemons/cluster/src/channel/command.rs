@@ -62,7 +62,7 @@ pub enum Command<'a> {
     Import(Import<'a>),
     /// Replaces the payload of a message.
     Edit(Edit<'a>),
-    /// Records that most copies have lost messages, see [`super::gap::Restores::lose`].
+    /// Records that a majority of the nodes has lost messages, see [`super::gap::Restores::lose`].
     Loss {
         /// Time at which a node noticed it. Unit: ms since 1970.
         at_ms: i64,
@@ -88,8 +88,8 @@ pub struct Edit<'a> {
     pub row: &'a [u8],
 }
 
-/// Import of messages, see `ImportRequest` in the protocol. It applies only if the message in `after_seq` and `after_id` is still the newest one of
-/// the channel.
+/// Import of messages, see `ImportRequest` in the protocol. It is applied only if the message identified by `after_seq` and `after_id` is still the
+/// newest one of the channel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Import<'a> {
     /// Channel type.
@@ -171,7 +171,7 @@ body!(CursorChange<'a>: consumer, bucket, index, remove);
 pub enum Misread {
     /// The command was written by a newer program, so the state machine must stop.
     Version(u8),
-    /// The bytes are no command. Every node refuses them.
+    /// The bytes are not a valid command. Every node refuses them.
     Broken,
 }
 
@@ -275,7 +275,7 @@ fn decode_body<'a>(r: &mut Reader<'a>, version: u8) -> Result<Command<'a>, Decod
     }
 }
 
-/// Encodes the answer of a command that removes messages: their number.
+/// Encodes the answer of a command that removes messages: the number of removed messages.
 pub fn answer_removed(messages: u64) -> Bytes {
     let mut out = BytesMut::with_capacity(12);
     out.put_i32_le(0);
@@ -313,7 +313,7 @@ pub enum EditResult {
         /// Time of the edit. Unit: ms since 1970.
         time_ms: i64,
     },
-    /// The message has this version, not the expected one.
+    /// The message does not have the expected version. The value is its current version.
     Conflict(u32),
     /// There is no such message.
     Missing,
@@ -346,7 +346,7 @@ impl EditResult {
     }
 }
 
-/// Decodes the fields of an answer after the code 0.
+/// Decodes an answer. It begins with a code: 0 is followed by the fields, and any other code means a refusal.
 fn read_answer<'a, T>(answer: &'a [u8], fields: impl FnOnce(&mut Reader<'a>) -> Result<T, DecodeError>) -> Result<T, Refusal> {
     let (mut r, broken) = (Reader::new(answer), || Refusal::unknown("answer of the state machine is broken"));
     match i32::from_le_bytes(r.array("code").unwrap_or([0xff; 4])) {

@@ -1,4 +1,4 @@
-//! Positions up to which consumers have read the journal. They decide which journal rows can be removed.
+//! A *cursor* is the position up to which a consumer has read the journal. Cursors determine which journal rows can be removed.
 //!
 //! A cursor prevents the removal of journal rows only while its bucket has newer rows. So a consumer need not move the cursors of quiet buckets. The
 //! first message of a bucket creates its dispatch cursor, so nothing is removed before the first dispatcher starts.
@@ -57,7 +57,7 @@ impl Cursors {
         Ok(())
     }
 
-    /// Cursors as they are stored, without facts about the journal.
+    /// Loads the stored cursors. The caller must still add the newest journal rows.
     fn of(row: CursorsRow) -> Self {
         let mut positions: BTreeMap<Box<str>, BTreeMap<u16, u64>> = BTreeMap::new();
         for cursor in row.cursors {
@@ -81,7 +81,7 @@ impl Cursors {
         }
     }
 
-    /// Applies a change at the log index `index`. Positions never decrease, and never pass the log. Returns false if there is no space for a new
+    /// Applies a change at the log index `index`. Positions never decrease, and are capped at `index`. Returns false if there is no space for a new
     /// cursor.
     #[must_use]
     pub fn change(&mut self, change: &CursorChange<'_>, index: u64) -> bool {
@@ -119,8 +119,8 @@ impl Cursors {
         self.newest_any
     }
 
-    /// Returns a summary of the journal up to `index`, if the last one is old enough. A node that starts reads only the rows after it. The caller
-    /// must have reported all rows up to `index` with [`Self::seen`] or [`Self::written`].
+    /// Returns a summary of the journal up to `index`, if the previous summary is at least [`JOURNAL_NOTE_STEP`] entries old. A node that starts
+    /// reads only the rows after it. The caller must have reported all rows up to `index` with [`Self::seen`] or [`Self::written`].
     pub fn take_newest(&mut self, index: u64) -> Option<NewestRow> {
         if index < self.noted + JOURNAL_NOTE_STEP {
             return None;
@@ -130,7 +130,8 @@ impl Cursors {
         Some(NewestRow { upto: index, newest: above.map(|(bucket, newest)| (*bucket, *newest)).collect() })
     }
 
-    /// Returns the range `from..=to` of journal rows that can be removed now: no cursor needs them, and they are enough for one range tombstone.
+    /// Returns the range `from..=to` of journal rows that can be removed now: no cursor needs them, and there are enough of them to justify a range
+    /// tombstone.
     pub fn take_cut(&mut self) -> Option<(u64, u64)> {
         let to = self.read_up_to();
         if to < self.cut + JOURNAL_CUT_STEP {
@@ -177,11 +178,11 @@ mod tests {
         for index in 1..=1000 {
             cursors.written(if index == 1 { 7 } else { 8 }, index);
         }
-        assert_eq!(cursors.take_cut(), None, "both dispatch cursors stand at the beginning");
+        assert_eq!(cursors.take_cut(), None, "both dispatch cursors are still at the start");
         assert!(cursors.change(&save(DISPATCH, 8, 900), 1001));
         assert_eq!(cursors.take_cut(), None, "bucket 7 has a row at 1");
         assert!(cursors.change(&save(DISPATCH, 7, 1), 1002));
-        assert_eq!(cursors.take_cut(), Some((1, 900)), "bucket 7 is quiet and holds nothing");
+        assert_eq!(cursors.take_cut(), Some((1, 900)), "bucket 7 has no newer rows, so its cursor does not prevent the removal");
         assert!(cursors.change(&save(DISPATCH, 8, 5), 1003), "a smaller position is accepted");
         assert!(cursors.change(&save(DISPATCH, 8, 9_999_999), 1004));
         let row = cursors.take_row().expect("changed");

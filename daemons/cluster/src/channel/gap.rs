@@ -2,8 +2,8 @@
 //!
 //! Clients keep messages, and request only those after their newest one. They may know messages that are newer than the backup. If the same sequence
 //! numbers were used again, these clients would never fetch the new messages. So the first message of each channel after a restore skips at least as
-//! many numbers as the channel may have used in the lost time. [`gap`] calculates how many. The code reads no clock. It uses the time in the raft log
-//! entry, so all nodes get the same gap.
+//! many numbers as the channel may have used in the *lost time*, which is the time between the backup and the first start after the restore. [`gap`]
+//! calculates how many. The code reads no clock. It uses the time in the raft log entry, so all nodes get the same gap.
 
 use std::ops::RangeInclusive;
 
@@ -18,19 +18,19 @@ use super::rows::{ChanRow, decode};
 
 /// Minimum size of a gap.
 const LEAST: u64 = 10_000;
-/// Lost time for which the gap grows by one. If the same backup is restored again later, the second gap is therefore longer. It also skips the
-/// numbers that were used after the first restore, at up to one message per second. Unit: ms.
+/// The gap grows by one for each such period of lost time. So if the same backup is restored again later, the second gap is larger than the first. It
+/// then also covers the numbers used after the first restore, if the channel got at most one message per second. Unit: ms.
 const LOST_MS: u64 = 1_000;
 /// The gap is at least this many times the usual number of messages in the lost time, but never above its maximum ([`MOST`]).
 const USUAL_TIMES: u64 = 10;
-/// Maximum size of a gap, because the iOS SDK multiplies sequence numbers by 1,000 in 32 bits. Only a channel that usually gets over 500,000 messages
-/// in the lost time has a larger gap: twice that number.
+/// Maximum size of a gap. The limit exists because the iOS SDK multiplies sequence numbers by 1,000 in 32 bits. Exception: if a channel usually gets
+/// more than 500,000 messages in the lost time, its gap is twice that usual number.
 const MOST: u64 = 1_000_000;
-/// Period after a restore in which new channels also begin after a gap, because clients may know them from after the backup. It is as long as the
-/// lost time, within these bounds. A longer period would harm the iOS SDK, which expects that a short chat begins with the sequence number 1: it
-/// shows an error when such a chat is opened without unread messages. Unit: ms.
+/// Period after a restore in which new channels also begin with a gap: clients may know such a channel if it was created after the backup. The period
+/// is as long as the lost time, within these bounds. A longer period would harm the iOS SDK, which expects that a short chat begins with the sequence
+/// number 1: it shows an error when such a chat is opened without unread messages. Unit: ms.
 const UNKNOWN_FOR_MS: RangeInclusive<i64> = 86_400_000..=30 * 86_400_000;
-/// Minimum age of a channel when its usual rate is calculated: a few first messages say little about it. Unit: ms.
+/// Younger channels count as this old when their usual message rate is calculated, because a few first messages give no reliable rate. Unit: ms.
 const AGE_LEAST_MS: u64 = 3_600_000;
 /// Assumed age of a channel from the first release, whose row has no start time. Unit: ms.
 const AGE_UNKNOWN_MS: u64 = 30 * 86_400_000;
@@ -63,9 +63,9 @@ impl Restore {
         u64::try_from(self.start_ms - self.moment_ms).unwrap_or(0)
     }
 
-    /// Whether the newest message of a channel is from before this restore. Its stored time may be too late, if the clock was ahead. So the time in
-    /// its id is compared too. Imported messages keep the time of the other server, so they may also count as older. That is right, because clients
-    /// of that server may know newer messages.
+    /// Whether the newest message of a channel is from before this restore. Its stored time is too late if the clock was ahead, so the time in its id
+    /// is checked too. Imported messages keep their original time, so they may also count as older than the restore. This is intended, because
+    /// clients of the old server may know newer messages.
     fn is_behind(&self, row: &ChanRow) -> bool {
         row.last_ms < self.start_ms || time_ms(row.last_message_id) < self.ids_ms
     }
@@ -90,12 +90,12 @@ impl Restores {
         }
     }
 
-    /// Records that the copies of a cluster have lost messages, because most nodes came back with older disks. For clients this is a restore. `at_ms`:
-    /// time at which a node noticed it. Returns false if the loss is recorded already.
+    /// Records that the cluster has lost messages, because a majority of its nodes restarted with outdated disks. For clients this has the same
+    /// effect as a restore. `at_ms`: time at which a node noticed it. Returns false if the loss is recorded already.
     pub fn lose(&mut self, at_ms: i64) -> bool {
         let is_new = self.0.iter().all(|restore| restore.start_ms < at_ms);
         if is_new {
-            // The journal stays marked up to the last backup.
+            // Keep `applied`: journal entries up to the last restored backup still count as delivered.
             self.0.push(Restore { moment_ms: at_ms, start_ms: at_ms, ids_ms: 0, applied: self.applied() });
         }
         is_new
@@ -106,15 +106,15 @@ impl Restores {
         self.0.last().map_or(0, |last| last.applied)
     }
 
-    /// Number that grows with each restore, even when the clock was set back. Clients that know another number read all messages again, because the
-    /// restore may have undone edits. 0: the group was never restored.
+    /// Number that grows with each restore, even when the clock was set back. Clients that have stored a different number read all messages again,
+    /// because the restore may have undone edits. 0: the group was never restored.
     pub fn epoch(&self) -> u64 {
         let newest = self.0.iter().map(|restore| restore.start_ms).max().unwrap_or(0);
         u64::try_from(newest).unwrap_or(0) + self.0.len() as u64
     }
 
-    /// Time to be stored for a channel that gets a message now. It is never before any restore, because otherwise each further message would skip a
-    /// gap. All restores are compared, because the clock may have been ahead at an earlier one.
+    /// Time to be stored for a channel that gets a message now. It is never earlier than any restore, because otherwise every further message would
+    /// cause another gap. All restores are compared, because the clock may have been ahead at an earlier one.
     pub fn time_ms(&self, now_ms: i64) -> i64 {
         self.0.iter().map(|restore| restore.start_ms).fold(now_ms, i64::max)
     }
@@ -251,8 +251,8 @@ mod tests {
         let restores = Restores(vec![restore(NOW_MS, NOW_MS + HOUR_MS)]);
         let gap = |first_ms, messages| restores.gap_of(&row(first_ms, NOW_MS - 1), messages);
         assert_eq!(gap(NOW_MS - 100 * HOUR_MS, 100_000), 20_000, "1,000 an hour");
-        assert_eq!(gap(NOW_MS - 1_000, 1_000), 20_000, "a young one");
-        assert_eq!(gap(0, 720_000), 20_000, "one of the first release");
+        assert_eq!(gap(NOW_MS - 1_000, 1_000), 20_000, "a young channel");
+        assert_eq!(gap(0, 720_000), 20_000, "a channel from the first release");
     }
 
     #[test]

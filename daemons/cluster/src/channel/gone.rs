@@ -35,8 +35,8 @@ pub(crate) fn count(db: &DataDb, bucket: Bucket, row: &ChanRow, seqs: &Range<u64
     Ok(count)
 }
 
-/// Number of sequence numbers from `first` on that have no message. Reads at most `rows` index rows, the newest first: the thousands of numbers that
-/// a restore skips are newer than all earlier deletions.
+/// Number of sequence numbers from `first` on that have no message. Reads at most `rows` index rows, the newest first. This order ensures that the
+/// large gap of a restore is counted even if many deletions precede it.
 pub(crate) fn count_from(db: &DataDb, bucket: Bucket, row: &ChanRow, first: u64, rows: usize) -> Result<u64, StoreError> {
     let mut count = 0;
     let mut looked = 0;
@@ -73,12 +73,12 @@ pub(super) fn common(one: &Range<u64>, other: &Range<u64>) -> u64 {
     one.end.min(other.end).saturating_sub(one.start.max(other.start))
 }
 
-/// Sequence number of the oldest among the newest `count` messages. If there are fewer messages, that of the oldest kept one.
+/// Sequence number of the oldest among the newest `count` messages. If the channel has fewer messages, returns its first kept sequence number.
 pub(crate) fn first_of(db: &DataDb, bucket: Bucket, row: &ChanRow, count: u64) -> Result<u64, StoreError> {
     first_but(db, bucket, row, count, |_| true)
 }
 
-/// Like [`first_of`], but individually deleted messages count as messages. Only skipped numbers do not.
+/// Like [`first_of`], but individually deleted messages count as messages. Skipped numbers still do not count.
 pub(crate) fn first_of_sent(db: &DataDb, bucket: Bucket, row: &ChanRow, count: u64) -> Result<u64, StoreError> {
     first_but(db, bucket, row, count, |gone| gone.deleted().is_none())
 }
@@ -88,7 +88,7 @@ fn first_but(db: &DataDb, bucket: Bucket, row: &ChanRow, count: u64, is_none: im
     if end.saturating_sub(row.first_seq) > count {
         visit(db, bucket, row, row.first_seq, Direction::Backward, |row, gone| {
             let messages = end.saturating_sub(gone.end);
-            // There are enough messages after these numbers.
+            // The messages after this gap are enough to reach `count`.
             if messages >= left {
                 return false;
             }
@@ -163,7 +163,7 @@ mod tests {
         let count = |seqs| count(&db, bucket, &row, &seqs).unwrap();
         assert_eq!([1..21, 1..3, 3..4, 4..8, 8..12, 12..17, 16..17, 18..21].map(count), [12, 0, 1, 2, 4, 4, 0, 0]);
         let count = |(first, rows)| count_from(&db, bucket, &row, first, rows).unwrap();
-        assert_eq!([(1, 9), (1, 3), (1, 2), (8, 9), (16, 9), (18, 9)].map(count), [12, 12, 11, 9, 1, 0], "what was skipped counts first");
+        assert_eq!([(1, 9), (1, 3), (1, 2), (8, 9), (16, 9), (18, 9)].map(count), [12, 12, 11, 9, 1, 0], "the newest rows count first");
         let first = |messages| first_of(&db, bucket, &row, messages).unwrap();
         assert_eq!([1, 3, 4, 5, 6, 7, 8, 99].map(first), [20, 18, 16, 5, 4, 2, 1, 1]);
         let first = |messages| first_of_sent(&db, bucket, &row, messages).unwrap();

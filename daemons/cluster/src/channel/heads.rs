@@ -39,7 +39,8 @@ fn newest_own(db: &DataDb, bucket: Bucket, row: &ChanRow, sender: u64) -> Result
     }
 }
 
-/// States of several channels, with their newest messages. If the answer gets too large, it ends early, but has at least one channel.
+/// States of several channels, with their newest messages. If the answer gets too large, it omits the remaining channels, but always contains the
+/// first one.
 pub fn recent(db: &DataDb, request: &pb::RecentRequest) -> Result<pb::RecentReply, Refusal> {
     if request.channels.is_empty() || len_u32(request.channels.len()) > ROWS_MAX || request.limit > ROWS_MAX {
         return Err(Refusal::rejected("number of channels or limit is out of range"));

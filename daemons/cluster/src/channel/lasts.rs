@@ -1,4 +1,4 @@
-//! Caches the last sequence numbers of recently requested channels. So a request for conversations need not read channels without news.
+//! Caches the last sequence numbers of recently requested channels. So a request for conversations need not read channels that have no new messages.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -7,7 +7,7 @@ use wk_store::DataDb;
 
 use crate::limits::LASTS_MAX;
 
-/// Cache of last sequence numbers, by the key of the channel's row. It has a fixed number of places, so a new entry may replace that of another
+/// Cache of last sequence numbers, by the key of the channel's row. It has a fixed number of slots, so a new entry may evict the entry of another
 /// channel.
 ///
 /// INVARIANT: an entry is valid only while the row has the same version ([`DataDb::version`]) as before the number was read. The version increases
@@ -16,7 +16,7 @@ use crate::limits::LASTS_MAX;
 pub struct Lasts {
     /// Hash function with a random key. Its 64 bits are enough to identify a channel.
     hashes: RandomState,
-    /// Hash (64 bits), version and last sequence number (32 bits each). Unused places take no memory.
+    /// Hash (64 bits), version and last sequence number (32 bits each). Slots that were never written use no physical memory.
     places: Mutex<Vec<u128>>,
 }
 
@@ -27,7 +27,7 @@ impl Default for Lasts {
 }
 
 impl Lasts {
-    /// Index of the place for a channel, and the content of its entry without the sequence number.
+    /// Returns the slot index of a channel, and the value of its entry without the sequence number.
     fn place(&self, channel: &[u8], version: u32) -> (usize, u128) {
         let hash = self.hashes.hash_one(channel);
         (usize::try_from(hash).unwrap_or(0) % LASTS_MAX, u128::from(hash) << 64 | u128::from(version) << 32)

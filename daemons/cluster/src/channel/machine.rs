@@ -45,7 +45,7 @@ pub struct ChannelMachine {
     metrics: ApplyMetrics,
 }
 
-/// Small rows of the group, kept in memory.
+/// In-memory copy of the group's `sys` rows.
 #[derive(Debug)]
 struct State {
     next_number: u64,
@@ -60,8 +60,8 @@ struct State {
 }
 
 impl ChannelMachine {
-    /// Creates a state machine over `db`. `journal` receives the index of each journal row as soon as it can be read, and `newest` the ids of stored
-    /// messages.
+    /// Creates a state machine over `db`. `journal` receives the index of each journal row as soon as it can be read, and `newest` receives the ids
+    /// of stored messages.
     pub fn new(
         place: GroupPlace,
         db: DataDb,
@@ -221,9 +221,9 @@ impl ChannelMachine {
     fn save_cursors(&mut self, state: &mut State, index: u64, changes: &[CursorChange<'_>]) -> Bytes {
         let named = |change: &CursorChange<'_>| !change.consumer.is_empty() && change.consumer.len() <= CONSUMER_BYTES_MAX;
         if !changes.iter().all(named) {
-            return refuse(Refusal::rejected("consumer has no name or a long one"));
+            return refuse(Refusal::rejected("consumer name is empty or too long"));
         }
-        // All changes are applied, even if there is no space for one of them.
+        // If there is no space for one new cursor, the other changes are still applied.
         let full = changes.iter().filter(|change| !state.cursors.change(change, index)).count() > 0;
         if let Some((from, to)) = state.cursors.take_cut() {
             let group = self.place.group;
@@ -232,7 +232,7 @@ impl ChannelMachine {
         if full { refuse(Refusal::rejected("group has too many cursors")) } else { Bytes::new() }
     }
 
-    /// Adds the small rows and the applied record to the batch.
+    /// Adds the changed `sys` rows and the applied record to the batch.
     fn finish(&mut self, state: &mut State, context: &ApplyContext) {
         let group = self.place.group;
         if std::mem::replace(&mut state.stored_number, state.next_number) != state.next_number {

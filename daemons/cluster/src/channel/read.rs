@@ -41,8 +41,8 @@ pub fn channel_type(channel: &pb::ChannelRef) -> Result<u8, Refusal> {
     u8::try_from(channel.r#type).map_err(|_| Refusal::rejected("channel type is out of range"))
 }
 
-/// Finds a stored message, and returns its id and sequence number, or zeros. A query without a client number searches by message id. A query with a
-/// client number and a payload ignores the id, because the message may be stored under the id of an earlier attempt.
+/// Finds a stored message, and returns its id and sequence number. Returns zeros if it is not found. A query without a client number searches by
+/// message id. A query with a client number and a payload ignores the id, because the message may be stored under the id of an earlier attempt.
 pub fn stored(db: &DataDb, query: &pb::StoredKey) -> Result<(i64, u64), Refusal> {
     let reference = query.channel.as_ref().ok_or_else(|| Refusal::rejected("query has no channel"))?;
     let (bucket, Some(row)) = channel(db, reference)? else { return Ok((0, 0)) };
@@ -64,7 +64,8 @@ pub fn stored(db: &DataDb, query: &pb::StoredKey) -> Result<(i64, u64), Refusal>
         }
     }
     for seq in seqs.into_iter().filter(|seq| *seq >= row.first_seq) {
-        // A deleted message has only its id and the hashes in its index key left. If there is a payload, its hash has already matched.
+        // Only the id and the index rows of a deleted message remain. If the query has a payload, the index lookup above has already matched its
+        // hash.
         if let Some(message_id) = deleted(db, bucket, &row, seq)? {
             if query.payload.is_some() || message_id == query.message_id {
                 return Ok((message_id, seq));
@@ -191,8 +192,8 @@ pub struct JournalQuery {
     pub bare: bool,
 }
 
-/// Journal entries of a group, and the log index up to which the answer is complete. `applied`: applied index of the group, read before the call. An
-/// answer that reaches the end of the journal is complete up to there.
+/// Journal entries of a group, and the log index up to which the answer is complete. `applied`: applied index of the group, read before the call. If
+/// the answer reaches the end of the journal, the returned index is at least `applied`.
 pub fn journal(db: &DataDb, query: &JournalQuery, applied: u64) -> Result<(Vec<pb::JournalEntry>, u64), Refusal> {
     if query.limit == 0 || query.limit > JOURNAL_ENTRIES_MAX {
         return Err(Refusal::rejected("limit is out of range"));
@@ -280,7 +281,7 @@ fn fill(db: &DataDb, items: Vec<(u64, JournalItem)>, upto: u64) -> Result<(Vec<p
     Ok((entries, upto))
 }
 
-/// Senders and names of those messages of an entry that still exist.
+/// Returns `item.senders` and `item.named` without the elements of messages that were removed.
 fn of_left(item: &JournalItem, records: &[u8]) -> Result<(Vec<u64>, Vec<Box<str>>), StoreError> {
     let left = Stored::read_all(records).map_err(|_| StoreError::Shape { what: "message row" })?;
     let places = || left.iter().filter_map(|stored| usize::try_from(stored.message_seq.checked_sub(item.first_seq)?).ok());

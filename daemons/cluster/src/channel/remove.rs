@@ -65,7 +65,8 @@ impl Remover<'_> {
         Ok(answer_removed(removed))
     }
 
-    /// Removes single messages, and returns how many. An index row keeps the id of each, so that a retry of its sender does not store it again.
+    /// Removes single messages, and returns how many. An index row keeps the id of each removed message, so that the message is not stored again if
+    /// its sender retries.
     ///
     /// # Errors
     /// A read has failed, and the state machine cannot go on.
@@ -91,8 +92,8 @@ impl Remover<'_> {
         Ok(answer_removed(removed))
     }
 
-    /// Removes a channel with all its messages, and returns how many. New temporary channels begin after the sequence number `retired`. It is raised
-    /// to the last one of this channel, so that old read positions do not apply to a new channel with the same id.
+    /// Removes a channel with all its messages, and returns how many. Raises `retired` to the last sequence number of this channel. New temporary
+    /// channels begin after `retired`, so old read positions do not apply to a new channel with the same id.
     ///
     /// # Errors
     /// A read has failed, and the state machine cannot go on.
@@ -112,7 +113,7 @@ impl Remover<'_> {
         Ok(answer_removed(removed))
     }
 
-    /// Number of messages below `first`. Individually deleted ones are not counted again.
+    /// Number of messages below `first`. Deleted messages and skipped numbers do not count.
     fn count(&self, bucket: Bucket, row: &ChanRow, first: u64) -> Result<u64, StoreError> {
         Ok((first - row.first_seq).saturating_sub(self.gone(bucket, row, &(row.first_seq..first))?))
     }

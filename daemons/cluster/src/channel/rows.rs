@@ -34,14 +34,14 @@ macro_rules! row {
 pub(crate) use row;
 
 const VERSION: u8 = 1;
-/// Version of journal rows without names. Version 1 has no senders either.
+/// Version of journal rows without [`JournalItem::named`]. Version 1 also lacks [`JournalItem::senders`].
 const JOURNAL_VERSION: u8 = 2;
-/// Version of journal rows with names. It is written only if there are names.
+/// Version of journal rows with [`JournalItem::named`]. Used only if that field is not empty.
 const NAMED_JOURNAL_VERSION: u8 = 3;
 
 /// Version of channel rows with the last senders.
 const SENDERS_VERSION: u8 = 2;
-/// Version of channel rows with the time of the last edit. It is written only if there was one.
+/// Version of channel rows with the time of the last edit. Used only if a message of the channel was edited.
 const EDITED_VERSION: u8 = 3;
 
 /// State of one channel: value of a `chan` row.
@@ -135,7 +135,7 @@ pub struct JournalItem {
     pub count: u32,
     /// Connection that sent each message, or 0. Empty: unknown.
     pub senders: Vec<u64>,
-    /// Channel id that the sender of each message used, where receivers cannot derive it. Empty: no message has one.
+    /// For each message, the channel id as its sender wrote it. Set only if receivers cannot derive that id. Empty list: no message needs it.
     pub named: Vec<Box<str>>,
 }
 
@@ -227,7 +227,7 @@ pub struct NewestRow {
 
 row!(NewestRow, "row of the newest journal rows": upto, newest);
 
-/// Encodes a row with one number: the next number of an allocator, a counter, or a lock clock.
+/// Encodes a row with one number: the next number of an allocator, or a counter.
 pub fn encode_number(number: u64) -> [u8; 9] {
     let mut out = [VERSION; 9];
     if let Some(tail) = out.get_mut(1..) {
@@ -273,7 +273,7 @@ pub enum Gone {
 }
 
 impl Gone {
-    /// Encodes the row: the id, or the number.
+    /// Encodes the row: the id of the deleted message, or the count of skipped numbers.
     pub fn encode(self) -> Vec<u8> {
         match self {
             Self::Deleted(message_id) => message_id.to_be_bytes().to_vec(),
@@ -297,7 +297,7 @@ impl Gone {
         }
     }
 
-    /// The sequence numbers. `last`: the one in the key of the row.
+    /// Sequence numbers that the row covers. `last`: the sequence number in the key of the row.
     pub fn seqs(self, last: u64) -> Range<u64> {
         let count = match self {
             Self::Deleted(_) => 1,
@@ -368,7 +368,7 @@ mod tests {
         assert_eq!(senders.wrote(Sender { uid: 8, seq: 2 }), None);
         let row = ChanRow { first_s: 1_700_000_000, gone_seq: 1, senders: Some(senders), ..chan() };
         assert_eq!(hex(&row.encode()), include_str!("../../testdata/rows/v2/channel.hex").trim());
-        assert_eq!(row.encode().len(), chan().encode().len() + 33, "what a pair costs more");
+        assert_eq!(row.encode().len(), chan().encode().len() + 33, "extra bytes for two senders");
         assert_eq!(ChanRow::decode(&row.encode()).expect("own row"), row);
         for cut in 0..row.encode().len() {
             assert!(ChanRow::decode(&row.encode()[..cut]).is_err());

@@ -1,4 +1,4 @@
-//! Last senders of a channel, stored in its row. In a chat of two people these are both. In a group, these are the members who wrote last.
+//! Last senders of a channel, stored in its row. In a personal chat this covers both users. In a group it covers the members who wrote most recently.
 
 use bytes::BufMut;
 use wk_link::codec::{DecodeError, Reader};

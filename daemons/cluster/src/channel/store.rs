@@ -102,7 +102,7 @@ pub(super) fn channel(db: &DataDb, cache: &mut ChanCache, key: &[u8]) -> Result<
     Ok(row)
 }
 
-/// Marks a bucket, if its list of channels by oldest message may have changed.
+/// Marks the bucket as changed if this change can affect the list of channels sorted by their oldest message.
 pub(super) fn touch(batch: &mut Batch, bucket: Bucket, old: &ChanRow, new: &ChanRow) {
     if (old.number, old.first_s) != (new.number, new.first_s) {
         batch.touch(Listed::Logs, bucket);
@@ -156,7 +156,7 @@ pub(super) struct Store<'a> {
 }
 
 impl Store<'_> {
-    /// Decodes the frames of an entry. False: the bytes after the last frame are invalid.
+    /// Decodes the frames of an entry. Also returns false if invalid bytes follow the last valid frame.
     pub(super) fn read<'f>(&self, frames: &'f [u8]) -> (Vec<Accepted<'f>>, bool) {
         let mut all = Vec::new();
         let mut r = Reader::new(frames);
@@ -180,8 +180,8 @@ impl Store<'_> {
         }
     }
 
-    /// Reads the index rows of all client numbers in one batch, and before them the channel rows that are not cached. This saves a separate read for
-    /// each message. It is only an optimization: rows that are missing here are read later.
+    /// Prefetches rows in two batch reads: first the channel rows that are not cached, then the index rows of all client numbers. This saves a
+    /// separate read for each message. It is only an optimization: rows that are missing here are read later.
     ///
     /// # Errors
     /// A read has failed.
@@ -243,7 +243,7 @@ impl Store<'_> {
             return Ok((ChannelResult::Refused(Refusal::rejected("channel has no sequences left")), None));
         }
         let mut row = old;
-        // Time of the entry, even if an earlier message has a later time from a clock that was ahead.
+        // Always use the time of the entry, even if an earlier message has a later time because the clock was ahead.
         let timestamp_s = self.now_ms.div_euclid(1000);
         let (mut stored, mut senders) = (Vec::with_capacity(messages.len()), Vec::with_capacity(messages.len()));
         let mut names: Vec<Box<str>> = Vec::new();
@@ -480,7 +480,7 @@ fn check_message(bytes: &[u8]) -> Result<Decoded<'_>, Refusal> {
     let mut r = Reader::new(bytes);
     let message = Message::read(&mut r).map_err(|_| Refusal::rejected("message is broken"))?;
     if message.message_id <= 0 || !matches!(r.rest().len(), 0 | SENT_BYTES) {
-        return Err(Refusal::rejected("message has no id or bytes behind its end"));
+        return Err(Refusal::rejected("message has no id, or has trailing bytes"));
     }
     Ok((message, bytes))
 }

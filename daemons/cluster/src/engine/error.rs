@@ -15,7 +15,7 @@ use crate::node::shards::GroupsError;
 use crate::node::vacant::VacantError;
 use crate::peer::join::JoinError;
 
-/// Reason why a node did not start. The text names the failed step, the source its cause.
+/// Reason why a node did not start. The message names the failed step, and `source` gives the cause.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The data folder cannot be locked, or its identity is wrong.

@@ -1,8 +1,8 @@
 //! Decides which daemons belong to the node, which of them may work, and which buckets each owns. Used only when systemd starts the daemons instead
 //! of the supervisor. Pure functions: events in, table out.
 //!
-//! The workers of one kind form a pool, and each has a numbered slot. A pool has the slots of the configuration, and further ones that have joined
-//! and are not leaving. Buckets move step by step ([`wk_node::shares`]).
+//! The workers of one kind form a pool, and each has a numbered slot. A pool consists of the configured slots and of *further* slots: extra workers
+//! beyond the configured number that have joined and are not leaving. Buckets move step by step ([`wk_node::shares`]).
 //!
 //! A further slot that is asked to stop reports that it is leaving, and works until its buckets have moved. Then its row says DRAINING, and the
 //! process ends. If another owner in the pool is missing, the buckets cannot move. Then the row says DRAINING at once, the process ends, and its
@@ -20,14 +20,14 @@ use wk_types::{Daemon, Incarnation, InstanceName};
 
 /// Time in which daemons must join again after a restart of this process. They reconnect at once, but this may take a moment on a busy machine.
 pub const REJOIN: Duration = Duration::from_secs(5);
-/// Time that the host waits for the next process of a crashed slot beyond the configuration. systemd restarts a process within a second, or not at
-/// all.
+/// Time that the host waits for a crashed worker to restart, if its slot is beyond the configured number. systemd restarts a process within a second,
+/// or not at all.
 pub const ABSENT: Duration = Duration::from_secs(60);
 
 /// Reason why a daemon cannot join.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// The name is not that of an instance of this node.
+    /// The name is not a valid instance name for this node.
     #[error("{0:?} is no instance of this node")]
     Name(String),
     /// Another process of this instance is still running.
@@ -55,9 +55,9 @@ pub struct Seat {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Presence {
     Here,
-    /// The process joined before this host process restarted. It must join again until this time.
+    /// The process joined before this host process restarted. It must join again before this deadline.
     Away(Duration),
-    /// The process has ended. If its slot is beyond the configuration, the next process must join until this time.
+    /// The process has ended. If its slot is beyond the configuration, the next process must join before this deadline.
     Gone(Duration),
 }
 
@@ -154,7 +154,7 @@ impl Members {
         Self { node_id, epoch, configured, further: BTreeSet::new(), members: BTreeMap::new(), admitted: false, shares, streams: 0 }
     }
 
-    /// Restores the table of an earlier host process. `lives` says whether a process is still running. Returns the number of running ones.
+    /// Restores the table of an earlier host process. `lives` checks whether a process is still running. Returns the number of running processes.
     pub fn restore(&mut self, now: Duration, table: pb::Table, lives: impl Fn(&pb::Instance) -> bool) -> usize {
         for row in table.instances.iter().filter(|row| row.pid != 0 && lives(row)) {
             let Some(name) = row.name.parse::<InstanceName>().ok().filter(|n| n.daemon != Daemon::Cluster) else { continue };
@@ -191,7 +191,7 @@ impl Members {
     /// Adds this process itself, which always counts as present and serving.
     pub fn host(&mut self, now: Duration, report: pb::JoinReport) {
         let name = InstanceName { daemon: Daemon::Cluster, slot: 0 };
-        // The epoch replaces the number of starts, because it increases with each start of the host.
+        // The epoch is used as the generation, because it increases with each start of the host.
         let seat = Seat { name, generation: self.epoch, incarnation: report.incarnation, stream: 0 };
         self.members.insert(name, Member { serving: true, ..Member::new(seat, &report) });
         self.settle(now);
@@ -230,7 +230,7 @@ impl Members {
         Ok(seat)
     }
 
-    /// Records the state of a process. Returns false if another process has its place now.
+    /// Records the state of a process. Returns false if the process has ended or was replaced.
     pub fn report(&mut self, now: Duration, seat: Seat, report: &pb::JoinReport) -> bool {
         let Some(member) = self.members.get_mut(&seat.name).filter(|m| m.seat == seat && m.live()) else { return false };
         // `draining` and `leaving` never change back to false. The host may have set them before the daemon knows.
@@ -311,7 +311,8 @@ impl Members {
         }
     }
 
-    /// Whether no other daemon is running. `answers` tries a health socket, because the end of a process may not have been reported yet.
+    /// Whether no other daemon is running. `answers` checks whether a health socket accepts connections. This is needed because the end of a process
+    /// may not have been reported yet.
     pub fn alone(&self, answers: impl Fn(&str) -> bool) -> bool {
         self.members.values().all(|m| m.seat.name.daemon == Daemon::Cluster || !m.live() || !answers(&m.health_socket))
     }
@@ -326,7 +327,7 @@ impl Members {
         self.admitted
     }
 
-    /// Configured instances that are not running. Clients are not admitted before all were ready once.
+    /// Configured instances that are not running. Clients are admitted only after all required instances have been ready.
     pub fn missing(&self) -> Vec<InstanceName> {
         let here = |name: &InstanceName| self.members.get(name).is_some_and(Member::live);
         self.configured

@@ -32,7 +32,7 @@ pub(super) async fn run(handle: Handle) {
     let pidfd = i32::try_from(pid).ok().and_then(Pid::from_raw).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
     match ask(|| check(&health)).await {
         Answer::Came => return tracing::info!(%name, "answers, not killed"),
-        Answer::None(Verdict::Unknown) => return tracing::warn!(%name, "no answer to a probe that we were late for ourselves, not killed"),
+        Answer::None(Verdict::Unknown) => return tracing::warn!(%name, "no answer to a probe, but the prober was late too: not killed"),
         Answer::None(Verdict::Silent) if is_held(pid) => {
             return tracing::warn!(%name, pid, "no answer to a probe: a debugger holds it, not killed");
         }
@@ -128,7 +128,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn row_14_checks_that_we_were_late_for_do_not_count() {
-        assert_eq!(asked(3, u8::MAX).await, (Answer::None(Verdict::Silent), 3 + CHECKS), "in time again, nobody answers");
+        assert_eq!(asked(3, u8::MAX).await, (Answer::None(Verdict::Silent), 3 + CHECKS), "the host is on time, the daemon is silent");
         assert_eq!(asked(3, 4).await, (Answer::Came, 5));
         assert_eq!(asked(u8::MAX, u8::MAX).await, (Answer::None(Verdict::Unknown), ROUNDS_MAX));
     }
@@ -143,7 +143,7 @@ mod tests {
         let handle = || Handle { name: "api@0".parse().unwrap(), pid, health: dir.path().join("nobody.sock") };
         let debugger = Debugger::hold(pid).unwrap();
         run(handle()).await;
-        assert!(child.try_wait().unwrap().is_none(), "row 20: who is traced is spared");
+        assert!(child.try_wait().unwrap().is_none(), "row 20: a traced process is not killed");
         drop(debugger);
         run(handle()).await;
         let ended = tokio::task::spawn_blocking(move || child.wait()).await.unwrap().unwrap();

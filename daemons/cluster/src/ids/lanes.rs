@@ -1,7 +1,7 @@
 //! Ranges of message ids, called lanes. Each lane is leased to one process at a time. Pure functions.
 //!
-//! Each id contains a time and a lane. A lane is leased only for times that no earlier owner had. So no id is created twice, even if clocks are wrong
-//! or processes crash.
+//! Each id contains a time and a lane. A lease covers only times that no earlier owner of the lane has leased. So no id is created twice, even if
+//! clocks are wrong or processes crash.
 
 use bytes::{Buf, BufMut};
 use wk_store::StoreError;
@@ -11,7 +11,7 @@ use wk_types::{IdLease, Incarnation, MessageId, NodeId};
 
 /// [`ID_LEASE`] in ms.
 const LEASE_MS: i64 = ID_LEASE.as_secs().cast_signed() * 1000;
-/// COMPAT: the last row belongs to no lane. Earlier releases stored there up to which time they had reserved ids.
+/// COMPAT: the last row belongs to no lane. Earlier releases used it for the time up to which they had reserved ids.
 const ROWS: usize = LANES + 1;
 /// Size of a stored table: its ceiling, then the owner and the end of each row. Unit: bytes.
 const BYTES: usize = 8 + ROWS * 16;
@@ -44,11 +44,11 @@ pub struct Lanes {
 }
 
 impl Lanes {
-    /// Loads the stored table. If its ceiling differs from `ceiling_ms`, an earlier release ran last and changed only the ceiling. Then all lanes
-    /// begin there.
+    /// Loads the stored table. The *ceiling* is the time from which on no ids exist. If the ceiling in the table differs from `ceiling_ms`, the last
+    /// program that ran was an earlier release, which updates only `ceiling_ms`. Then all lanes begin at `ceiling_ms`.
     ///
     /// # Errors
-    /// The table has another size.
+    /// The table has the wrong size.
     pub fn load(node: NodeId, ceiling_ms: u64, table: Option<&[u8]>) -> Result<Self, StoreError> {
         if let Some(mut table) = table {
             if table.len() != BYTES {
@@ -59,7 +59,7 @@ impl Lanes {
                 return Ok(Self::new(node, rows));
             }
         }
-        // Earlier releases continued at the epoch when they reached the end of the time range of ids.
+        // Earlier releases wrapped around to the epoch when they reached the end of the time range of ids.
         let end_ms = (EPOCH_MS + ceiling_ms.saturating_sub(EPOCH_MS) % SPAN_MS).cast_signed();
         Ok(Self::new(node, [Lane { owner: 0, end_ms }; ROWS]))
     }
@@ -85,7 +85,7 @@ impl Lanes {
         table
     }
 
-    /// Makes new ids larger than this one, which another node has created.
+    /// Makes new ids larger than `newest`, an id that another node has created.
     pub fn begin_above(&mut self, newest: MessageId) {
         self.newest_ms = self.newest_ms.max(time_ms(newest) + 1);
     }
@@ -114,7 +114,7 @@ impl Lanes {
         (if now_ms < last { now_ms } else { first }).max(first).max(self.newest_ms)
     }
 
-    /// A lane whose lease has ended by this time. If there is none, the lane whose lease ends first.
+    /// Returns a lane whose lease has ended by `from_ms`. If there is none, returns the lane whose lease ends first.
     fn free(&self, side: usize, from_ms: i64) -> usize {
         let order = |(lane, row): &(usize, &Lane)| (Some(row.end_ms).filter(|end| *end > from_ms), lane % 2 != side);
         self.rows.iter().take(LANES).enumerate().min_by_key(order).map_or(0, |(lane, _)| lane)

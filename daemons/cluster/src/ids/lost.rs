@@ -6,7 +6,7 @@ use wk_types::{Bucket, MessageId};
 
 use crate::channel::rows::ChanRow;
 
-/// Distance of new ids from the newest known time, because unknown ids may have come from a clock that was ahead. Unit: ms.
+/// Safety margin between the newest known time and new ids. Lost ids may have been created by a clock that was ahead. Unit: ms.
 const LEAD_MS: u64 = 4_000;
 
 /// Returns a time later than that of all existing ids. `known_ms`: last known ceiling, or 0; `newest`: newest known id, or 0. Unit: ms since 1970.
@@ -17,7 +17,7 @@ pub fn begin_ms(known_ms: u64, newest: MessageId, now_ms: i64) -> u64 {
     known_ms.max(newest_ms).max(now_ms) + LEAD_MS
 }
 
-/// Makes new ids larger than all that this log and the caller know. Call it before anything else writes to the log.
+/// Makes new ids larger than all ids known from the log and from the arguments (see [`begin_ms`]). Call it before anything else writes to the log.
 pub fn begin_anew(log: &dyn LogBackend, known_ms: u64, newest: MessageId, now_ms: i64) -> Result<(), StoreError> {
     let begin_ms = begin_ms(known_ms.max(ceiling_ms(log)?), newest, now_ms);
     let mut write = LogWrite::new(GroupId(0), Durability::Synced);
@@ -70,6 +70,6 @@ mod tests {
         begin_anew(&log, NOW, 0, 0).unwrap();
         assert_eq!(ceiling_ms(&log).unwrap(), NOW + 4_000);
         begin_anew(&log, 0, 0, 0).unwrap();
-        assert_eq!(ceiling_ms(&log).unwrap(), NOW + 8_000, "what the log knows counts");
+        assert_eq!(ceiling_ms(&log).unwrap(), NOW + 8_000, "the ceiling in the log is respected");
     }
 }

@@ -1,5 +1,5 @@
-//! Keeps the newest message id of this node ready for a takeover. Applied entries report new ids. Rows from before the start of this process are read
-//! once, in advance.
+//! Tracks the newest message id stored on this node, which is needed when this node takes over as the serving node. The state machines report the ids
+//! of the entries that they apply. Rows stored before this process started are read once, in the background.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -32,12 +32,13 @@ impl IdService {
         Ok(Self { lanes: Arc::new(Mutex::new(lanes)), writer })
     }
 
-    /// No ids exist from this time on. Waits while a lease is being stored, so it must not be called on the runtime thread. Unit: ms since 1970.
+    /// Returns the time from which on no ids exist. Blocks while a lease is being stored, so it must not be called on the runtime thread. Unit: ms
+    /// since 1970.
     pub fn ceiling_ms(&self) -> u64 {
         self.lanes.blocking_lock().ceiling_ms()
     }
 
-    /// Makes new ids larger than this one, which another node has created.
+    /// Makes new ids larger than `newest`, an id that another node has created.
     pub async fn begin_above(&self, newest: MessageId) {
         self.lanes.lock().await.begin_above(newest);
     }

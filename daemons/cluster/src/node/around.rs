@@ -55,8 +55,8 @@ impl Around {
                 }
                 around.add(*id, table, folder, |row| process(row).is_some());
             } else if known == u64::from(*losses) {
-                // A gateway is not listed if its clients were declared lost and its node does not know this yet. It will restart, and get new
-                // clients.
+                // The counters differ if the clients of the node were declared lost and the node does not know this yet. Its gateway is not listed
+                // then: it will restart, and get new clients.
                 if table.instances.iter().any(is_gateway) {
                     around.table.met = around.table.met.min(met.get(&us.0.into()).copied().unwrap_or(0));
                 }
@@ -113,7 +113,7 @@ mod tests {
         Seen { said: Some(said), silent: Some(Duration::ZERO), ..Seen::default() }
     }
 
-    /// Nodes with the names of their listed processes.
+    /// Each node with the link sockets of its listed processes.
     fn seen(around: &Around) -> Vec<(u32, Vec<String>)> {
         around.table.nodes.iter().map(|node| (node.node_id, node.instances.iter().map(|row| row.link_socket.clone()).collect())).collect()
     }
@@ -147,7 +147,7 @@ mod tests {
     fn clients_that_have_missed_messages_do_not_count() {
         let seen_of = |id: NodeId, losses| if id == NodeId(1) { said(id, losses, 0) } else { Seen::default() };
         let of = |losses| Around::of(&members(3), NodeId(3), Path::new("/run"), |id| seen_of(id, losses));
-        assert_eq!((seen(&of(0)), of(0).unheard), (vec![], 1), "they were with the node that served before, and node 2 has not spoken");
+        assert_eq!((seen(&of(0)), of(0).unheard), (vec![], 1), "node 1 served before, so its clients are lost; node 2 has sent no state");
         assert_eq!(seen(&of(1)), [(1, vec!["/run/1.gateway@0.sock".to_owned()])]);
     }
 }

@@ -1,5 +1,5 @@
-//! Decides whether the gateway of this node may have clients while another node serves, that is, does the work for the whole cluster. It may while it
-//! is connected to the serving node, or while the other nodes choose a new one.
+//! Decides whether the gateway of this node may have clients while another node is the *serving node*, which does the work for the whole cluster.
+//! Clients are allowed while this node is connected to the serving node, or while the nodes choose a new serving node.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use super::steward::Steward;
 use crate::limits::AWAY_AFTER;
 use crate::peer::Seen;
 
-/// Whether a majority of the voters was heard within `patience`, or has announced a short absence. `up`: uptime of this process, which counts as the
-/// silence of nodes that it has never heard.
+/// Whether a majority of the voters has sent a message within `patience`, or within an absence that the voter announced. A node that has never sent
+/// one counts as silent for `up`, the uptime of this process.
 fn has_company(members: &Members, us: NodeId, seen: impl Fn(NodeId) -> Seen, patience: Duration, up: Duration) -> bool {
     let heard = |id: NodeId| {
         let Seen { said, silent, .. } = seen(id);
@@ -23,8 +23,8 @@ fn has_company(members: &Members, us: NodeId, seen: impl Fn(NodeId) -> Seen, pat
     voters.iter().filter(|id| **id == us || heard(**id)).count() > voters.len() / 2
 }
 
-/// Whether the serving node has begun its work, and this node has applied all decisions made there. Otherwise the clients of this node may have been
-/// declared lost, and this node does not know it yet. `applied`: last entry of the node group that was applied here.
+/// Whether the serving node has begun its work, and this node has applied all entries of the node group that the serving node has applied. A missing
+/// entry could declare the clients of this node lost. `applied`: last entry of the node group that was applied here.
 fn has_home(Seen { said, silent, .. }: &Seen, applied: u64) -> bool {
     let works = |said: &State| said.table.is_some() && !said.begins && said.applied.first().is_none_or(|last| *last <= applied);
     silent.is_some_and(|silent| silent < AWAY_AFTER) && said.as_ref().is_some_and(works)
@@ -37,14 +37,14 @@ fn delivers(home: &State, us: NodeId, gateway: Incarnation) -> bool {
 }
 
 impl Steward {
-    /// Whether a majority of the voters was heard within `patience`. `up`: uptime of this process, which counts as the silence of nodes that it has
-    /// never heard.
+    /// Whether a majority of the voters has sent a message within `patience`. A node that has never sent one counts as silent for `up`, the uptime of
+    /// this process.
     pub fn has_company(&self, patience: Duration, up: Duration) -> bool {
         let nodes = self.nodes();
         has_company(&nodes.agreed.members(), nodes.node, |id| self.links().seen(id), patience, up)
     }
 
-    /// Whether the serving node is heard, and this node has applied all decisions that it reports.
+    /// Whether the serving node is reachable, and this node has caught up with it in the node group.
     pub fn has_home(&self) -> bool {
         let nodes = self.nodes();
         let home = nodes.agreed.members().home();

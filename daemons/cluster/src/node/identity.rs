@@ -12,8 +12,8 @@ use crate::files::replace;
 const LOCK_FILE: &str = "lock";
 const IDENTITY_FILE: &str = "identity";
 const HEAD: &str = "wukongim cluster identity 1";
-/// First line in the file of a node that has joined a cluster. Releases without clusters refuse this file, instead of creating a cluster of their
-/// own.
+/// First line in the file of a node that has joined a cluster. Releases without cluster support refuse such a file, instead of creating a cluster of
+/// their own.
 const JOINED_HEAD: &str = "wukongim cluster identity 2";
 
 /// A data folder cannot be used.
@@ -143,7 +143,7 @@ impl Identity {
         folder.join(IDENTITY_FILE).exists()
     }
 
-    /// Writes the identity of a node that was let into a cluster. Its folder is empty.
+    /// Writes the identity of a node that has joined an existing cluster.
     ///
     /// # Errors
     /// [`IdentityError::Io`].

@@ -4,7 +4,7 @@ use wk_raft::Group;
 
 use super::restored::time;
 
-/// Operators are told about lost messages for this time. Unit: ms.
+/// How long a loss of messages is shown to operators. Unit: ms.
 const LOST_SHOWN_MS: i64 = 7 * 24 * 3_600_000;
 
 /// Number of groups that lack entries, and a text for the operator. The text is empty if nothing is missing.

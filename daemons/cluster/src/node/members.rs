@@ -1,9 +1,9 @@
 //! Members of the cluster, stored in the node group since the first join.
 //!
-//! While there is only one node, the list is empty. The first member has created the cluster. It serves, that is, does the work for the whole
-//! cluster, until another node takes over ([`super::takeover`]). The other members keep replicas.
+//! While there is only one node, the list is empty. The first member has created the cluster. It is the *serving node*, which does the work for the
+//! whole cluster, until another node takes over ([`super::takeover`]). The other members keep replicas.
 //!
-//! Commands about members have version 3 and enable a feature. So a program that does not know members refuses such data.
+//! Commands about members have version 3 and enable a feature. So a release without cluster support refuses such data.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use wk_link::codec::{DecodeError, Reader, put_text};
@@ -33,7 +33,7 @@ pub struct Member {
     pub address: Box<str>,
     /// Random number that the node wrote to its folder before it joined. 0: the node that created the cluster.
     pub born: u64,
-    /// The node has had a replica of every group.
+    /// The node has finished copying all groups after it joined.
     pub whole: bool,
     /// An operator does not want this node to serve.
     pub drained: bool,
@@ -47,7 +47,7 @@ pub struct Members {
     list: Vec<Member>,
     /// The serving node.
     home: Option<NodeId>,
-    /// Number of takeovers so far. It is also the number of the serving node's turn.
+    /// Number of takeovers so far. It also numbers the current *turn*: the period in which one node serves.
     turn: u64,
     /// Ids of removed nodes. They are never used again, because a new node with such an id would not know which votes and entries the old one had
     /// confirmed.
@@ -65,7 +65,7 @@ pub enum Change {
     },
     /// The node has a replica of every group.
     Joined(NodeId),
-    /// The node serves from now on. `turn` must be the next one.
+    /// The node serves from now on. `turn` must be the current turn plus one.
     Serve {
         node: NodeId,
         turn: u64,
@@ -75,7 +75,7 @@ pub enum Change {
     /// The clients of this node are declared lost.
     Lose {
         node: NodeId,
-        /// Number of losses of this node, including this one.
+        /// New value of [`Member::losses`].
         losses: u32,
     },
     /// An operator forbids a node to serve, or allows it again.
@@ -341,7 +341,7 @@ impl Change {
     }
 }
 
-/// Oldest feature version that knows members.
+/// Lowest feature level that supports several nodes.
 pub(super) const FEATURES: u32 = features::NODES;
 
 #[cfg(test)]
@@ -384,15 +384,15 @@ mod tests {
         assert!(members.apply(join(2)) && !members.apply(join(2)));
         assert_eq!((members.home(), members.voters()), (Some(NodeId(1)), vec![NodeId(1)]));
         assert!(members.apply(Change::Joined(NodeId(2))) && !members.apply(Change::Joined(NodeId(2))));
-        assert_eq!(members.voters(), [NodeId(1)], "of two both would have to vote");
+        assert_eq!(members.voters(), [NodeId(1)], "with two voters, both would be needed");
         assert!(members.apply(join(3)) && members.voters().len() == 1);
         assert!(members.apply(Change::Joined(NodeId(3))));
         assert_eq!(members.voters(), [1, 2, 3].map(NodeId));
         assert!(members.admits(NodeId(3), 300) && !members.admits(NodeId(3), 301) && !members.admits(NodeId(1), 0));
-        assert!(!members.apply(Change::Leave(NodeId(1))), "home stays");
+        assert!(!members.apply(Change::Leave(NodeId(1))), "the serving node cannot leave");
         assert!(members.apply(Change::Leave(NodeId(3))) && !members.apply(Change::Leave(NodeId(3))));
         assert!(!members.admits(NodeId(3), 300) && !members.apply(join(3)));
-        assert!(members.has_left(NodeId(3)) && !members.has_left(NodeId(4)), "one that joins has not left");
+        assert!(members.has_left(NodeId(3)) && !members.has_left(NodeId(4)), "an unknown node has not left");
         assert_eq!((members.voters(), members.free()), (vec![NodeId(1)], Some(NodeId(4))));
         assert_eq!(Members::decode(&members.row()).unwrap(), members);
         assert!(Members::decode(&[9]).is_err());
@@ -402,7 +402,7 @@ mod tests {
     fn one_node_serves_at_a_time_and_turns_are_taken_once() {
         let mut members = Members::default();
         let serve = |node, turn| Change::Serve { node: NodeId(node), turn, handed: false };
-        assert!(!members.apply(serve(1, 1)), "a node alone serves without a word");
+        assert!(!members.apply(serve(1, 1)), "a single node needs no command to serve");
         for id in [2, 3, 4] {
             assert!(members.apply(join(id)));
         }
@@ -412,14 +412,14 @@ mod tests {
         }
         assert!(members.apply(serve(4, 1)) && !members.apply(serve(3, 1)), "two nodes want the same turn");
         assert_eq!((members.home(), members.turn(), members.voters()), (Some(NodeId(4)), 1, [1, 2, 4].map(NodeId).to_vec()));
-        assert_eq!([1, 4].map(|id| members.get(NodeId(id)).unwrap().losses), [1, 0], "clients of the one before connect again");
+        assert_eq!([1, 4].map(|id| members.get(NodeId(id)).unwrap().losses), [1, 0], "clients of the previous serving node must reconnect");
         let mut handed = members.clone();
         assert!(handed.apply(Change::Serve { node: NodeId(2), turn: 2, handed: true }));
         assert_eq!(handed.get(NodeId(4)).unwrap().losses, 0, "it has handed its work over");
         assert!(members.apply(Change::Leave(NodeId(1))) && !members.apply(Change::Leave(NodeId(4))));
         let lose = |node, losses| Change::Lose { node: NodeId(node), losses };
-        assert!(members.apply(lose(2, 1)) && !members.apply(lose(2, 1)), "said twice, it counts once");
-        assert!(!members.apply(lose(4, 1)), "not of the one that serves");
+        assert!(members.apply(lose(2, 1)) && !members.apply(lose(2, 1)), "a repeated command counts once");
+        assert!(!members.apply(lose(4, 1)), "clients of the serving node cannot be declared lost");
         let drain = |drained| Change::Drain { node: NodeId(2), drained };
         assert!(members.apply(drain(true)) && !members.apply(drain(true)));
         assert_eq!(Members::decode(&members.row()).unwrap(), members);

@@ -1,4 +1,4 @@
-//! Opens the node when this takes long: after a restore, or while other nodes are missing.
+//! Opens the node, and reports progress if that takes long: after a restore, or while other nodes are missing.
 
 use std::cell::RefCell;
 use std::pin::pin;
@@ -12,8 +12,8 @@ use super::restored::{self, RestoreError};
 use crate::config::Config;
 use crate::engine::OpenError;
 
-/// Time that a start waits while the clock is earlier than the restored backup. NTP may correct it once the network is up. systemd gives up a unit
-/// after 30 starts in a minute. This pause keeps it below that limit.
+/// Time that a start waits while the clock is earlier than the restored backup. NTP may correct the clock once the network is up. The wait also keeps
+/// the unit below systemd's limit of 30 starts per minute.
 const CLOCK_PATIENCE: Duration = Duration::from_secs(10);
 /// Interval at which the clock is checked.
 const CLOCK_EVERY: Duration = Duration::from_secs(1);

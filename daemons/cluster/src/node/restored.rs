@@ -1,8 +1,8 @@
 //! First start after a restore, which turns the restored data into a new cluster.
 //!
-//! `wkctl restore` leaves a note beside the database. While the note exists, each start first creates a new identity, removes all other nodes from
-//! the database, and begins raft logs that continue where the database ends. Each step can be repeated, and the note is removed last, so a start may
-//! be killed at any time. If the old node comes back, it does not belong to the new cluster.
+//! `wkctl restore` leaves a marker file, the *note*, next to the database. While the note exists, each start first creates a new identity, removes
+//! all other nodes from the database, and begins raft logs that continue where the database ends. Each step can be repeated, and the note is removed
+//! last, so a start may be killed at any time. If the old node comes back, it does not belong to the new cluster.
 
 use std::fs;
 use std::io;
@@ -29,10 +29,10 @@ use crate::shard::spool;
 
 /// File in the folder of the raft log. It contains the id of the cluster for which the log was created.
 const MARK: &str = "restored";
-/// A consumer counts as up to date if its next message or event was younger than this at the time of the backup. The old node has delivered the rest
-/// since then. Unit: ms.
+/// A consumer counts as up to date if its next message or event was younger than this at the time of the backup. The old node is then assumed to have
+/// delivered the consumer's remaining entries after the backup. Unit: ms.
 const BEHIND_MS: i64 = 60_000;
-/// Number of sequence numbers that are skipped after a repair, because the repair may have lost the newest ones.
+/// Number of channel numbers that are skipped after a repair, because the repair may have lost the newest value of the allocator.
 const NUMBERS_LOST: u64 = 1 << 40;
 
 /// The year 10000. Later times are shown as plain numbers, because they cannot be formatted. Unit: ms since 1970.
@@ -64,7 +64,7 @@ pub enum RestoreError {
         folder: PathBuf,
     },
     /// The database has no layout of a cluster.
-    #[error("the restored state in {} lacks what everything else follows from: restore another backup", folder.display())]
+    #[error("the restored state in {} lacks the layout of the cluster: restore another backup", folder.display())]
     State {
         /// Folder of the database.
         folder: PathBuf,
@@ -89,8 +89,8 @@ pub fn is_due(config: &Config) -> bool {
     config.beside.data.join(Note::PLACE).exists()
 }
 
-/// Takes the restored data over if there is a note of a restore, otherwise does nothing. The caller holds the lock of the data folder. `now_ms`: ms
-/// since 1970. Blocking.
+/// Turns the restored data into a new cluster. Does nothing if there is no note of a restore. The caller holds the lock of the data folder. `now_ms`:
+/// ms since 1970. Blocking.
 pub fn first_start(config: &Config, options: &Options, now_ms: i64) -> Result<(), OpenError> {
     let place = config.beside.data.join(Note::PLACE);
     let Some(note) = Note::read(&config.beside.data).map_err(file_at("read", &place))? else { return Ok(()) };
@@ -197,7 +197,7 @@ fn tell(db: &DataDb, batch: &mut Batch, group: GroupId, restore: Restore) -> Res
     Ok(())
 }
 
-/// Removes rows that contradict each other: a repair may bring back older versions of some rows.
+/// Makes the rows of a channel group consistent after a repair, which may bring back older versions of some rows.
 fn mend(db: &DataDb, batch: &mut Batch, group: GroupId, applied: u64) -> Result<(), StoreError> {
     let allocator = sys(SysKind::Allocator, group);
     let next = db.get(Cf::Sys, allocator)?.map_or(Ok(1), |value| decode_number(&value))?;
@@ -207,12 +207,13 @@ fn mend(db: &DataDb, batch: &mut Batch, group: GroupId, applied: u64) -> Result<
     Ok(())
 }
 
-/// New positions of a group's consumers. A consumer was behind if its next message was old at the time of the backup. The others have got the rest of
-/// the journal from the old node. The position of the channel workers does not change, because they get each of these entries marked as delivered.
+/// Calculates the new cursors of a group's consumers. A consumer that was behind at the time of the backup (see [`BEHIND_MS`]) keeps its cursor. The
+/// other cursors move to the end of the journal, because the old node has delivered those entries. The cursors of the channel workers do not move:
+/// these workers read the entries again, marked as delivered.
 fn cursors(db: &DataDb, group: GroupId, restore: &Restore) -> Result<Option<CursorsRow>, StoreError> {
     let Some(value) = db.get(Cf::Sys, sys(SysKind::Cursors, group))? else { return Ok(None) };
     let (mut row, end) = (CursorsRow::decode(&value)?, Cursors::read(db, group)?.newest().min(restore.applied));
-    // Only a repair leaves positions behind the end of the log.
+    // A position can be beyond the end of the log only after a repair.
     row.cut = row.cut.min(restore.applied);
     for cursor in &mut row.cursors {
         cursor.index = cursor.index.min(restore.applied);

@@ -223,7 +223,7 @@ impl Shards {
         self.inner.channels.get(usize::from(shard)).expect("a layout has a channel group for every shard")
     }
 
-    /// Channel group of a shard number from a request, which may be wrong.
+    /// Channel group of a shard. `None`: there is no such shard. The number comes from a request, so it may be invalid.
     pub fn channel_of_shard(&self, shard: u32) -> Option<&Arc<ChannelGroup>> {
         self.inner.channels.get(usize::try_from(shard).ok()?)
     }

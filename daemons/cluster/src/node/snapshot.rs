@@ -6,7 +6,7 @@ use wk_types::Bucket;
 
 use crate::node::{GroupPlace, NODE_GROUP};
 
-/// Kind of a group. It decides in which column families its rows are.
+/// Kind of a group. It determines which column families hold the group's rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rows {
     /// Rows of a slot group.

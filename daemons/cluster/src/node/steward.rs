@@ -1,4 +1,4 @@
-//! Adds every member of the cluster to every raft group, and lets new nodes join.
+//! The *steward* adds every member of the cluster to every raft group, and lets new nodes join.
 //!
 //! No progress is stored. Once a second the leader of a group compares the learners and voters of the group with the members of the cluster, and
 //! makes the next step. So no step can hang, and a new leader continues where the old one stopped. The serving node leads all groups
@@ -124,7 +124,7 @@ impl Steward {
     /// Creates the steward. It also answers requests of other nodes.
     pub fn new(nodes: Nodes, links: Links, peers: Peers) -> Self {
         let steward = Self { parts: Arc::new(Parts { nodes, links, peers }) };
-        // The reference is weak, because the links keep this value. Otherwise neither would ever be dropped.
+        // The reference is weak, because the steward owns the links. A strong reference would create a cycle.
         steward.parts.links.staff(Arc::new(Front(Arc::downgrade(&steward.parts))));
         steward
     }
@@ -159,8 +159,8 @@ impl Steward {
         nodes.agreed.members().has_left(nodes.node)
     }
 
-    /// Waits until this node has applied everything that was acknowledged, also by a lost leader. If no other replica is left to confirm this, it
-    /// continues after [`SETTLE_MAX`].
+    /// Waits until this node has applied everything that was acknowledged, including entries acknowledged by a leader that has since failed. If no
+    /// other replica is left to confirm this, it continues after [`SETTLE_MAX`].
     pub async fn settle(&self) {
         let Parts { nodes: Nodes { node, shards, agreed, .. }, links, .. } = &*self.parts;
         let lives = |leader: NodeId| leader == *node || links.seen(leader).silent.is_some_and(|silent| silent < AWAY_AFTER);
@@ -210,8 +210,8 @@ impl Steward {
         }
     }
 
-    /// Warns of settings that differ between nodes, because a takeover would change them. The serving node compares all others with itself, and
-    /// another node compares only itself.
+    /// Warns of settings that differ between nodes, because a takeover would change them. The serving node checks all other nodes. Any other node
+    /// compares only its own settings with those of the serving node.
     fn compare_settings(&self, members: &Members, told: &mut Told) {
         let (us, Some(home)) = (self.parts.nodes.node, members.home()) else { return };
         for node in members.list().iter().map(|member| member.id).filter(|node| *node != home && (home == us || *node == us)) {
@@ -232,14 +232,15 @@ impl Steward {
         let steps: Vec<(Group, Step)> =
             led.iter().filter_map(|(group, status)| Some((group.clone(), next_step(status, members, *node)?))).collect();
         stream::iter(steps).for_each_concurrent(STEPS_AT_ONCE, |(group, step)| make(group, step)).await;
-        // Only the copied entries count, not the last contact. On a busy machine there may be no moment in which all groups have just heard the node.
+        // Check only the copied entries, not the time of the last contact. On a busy machine there may never be a moment at which all groups have had
+        // recent contact with the node.
         let all = 1 + 2 * usize::from(shards.count());
         let complete = |id: NodeId| led.len() == all && led.iter().all(|(_, status)| has_copy(status, id, *node));
         let new = members.list().iter().find(|member| !member.whole && complete(member.id));
         if let Some(new) = new.filter(|_| home == *node) {
             match group.propose(Change::Joined(new.id).encode()).await {
                 Ok(_) => tracing::info!(node = %new.id, "a node has a copy of everything"),
-                Err(err) => tracing::debug!(%err, "said again later"),
+                Err(err) => tracing::debug!(%err, "proposal failed, will retry"),
             }
         }
         if home == *node && shards.features() >= features::EDITS {
@@ -247,7 +248,8 @@ impl Steward {
         }
     }
 
-    /// Records in each channel group that messages were lost with the disks of most nodes. Clients then read all messages again.
+    /// Records in each channel group that messages were lost because a majority of the nodes restarted with outdated disks. Clients then read all
+    /// messages again.
     async fn record_loss(&self, members: &Members) {
         let Parts { nodes: Nodes { shards, .. }, links, .. } = &*self.parts;
         let told = members.list().iter().filter_map(|member| Some(links.seen(member.id).said?.lost_ms));
@@ -313,8 +315,8 @@ impl Steward {
             return Ok(pb::JoinReply::default());
         }
         tracing::info!(node = %id, address, "a node joins; programs that do not know several nodes refuse these data from now on");
-        // Flush now, so that the database contains the new features. An older program then reports them, instead of stopping at an unknown command in
-        // the log.
+        // Flush now, so that the database contains the new features. An older program then refuses the data with a clear error, instead of stopping
+        // at an unknown command in the log.
         if let Err(error) = blocking_flush(shards.db()).await {
             abort_process(&error);
         }
@@ -449,9 +451,9 @@ mod tests {
         assert_eq!(next(&status(&[1], &[], &[]), &Members::default()), None, "a node alone");
         assert_eq!(next(&status(&[1], &[], &[]), &members(&[1], &[2, 3])), Some(Step::Copy(NodeId(2))));
         assert_eq!(next(&status(&[1], &[2], &[(2, 0)]), &members(&[1], &[2, 3])), Some(Step::Copy(NodeId(3))));
-        assert_eq!(next(&status(&[1], &[2, 3], &[(2, 1_000), (3, 5)]), &members(&[1, 2], &[3])), None, "one of them is not there yet");
+        assert_eq!(next(&status(&[1], &[2, 3], &[(2, 1_000), (3, 5)]), &members(&[1, 2], &[3])), None, "node 3 has no full copy yet");
         let all = members(&[1, 2, 3], &[]);
-        assert_eq!(next(&status(&[1], &[2, 3], &[(2, 1_000), (3, 5)]), &all), None, "a vote that is behind would hold the others up");
+        assert_eq!(next(&status(&[1], &[2, 3], &[(2, 1_000), (3, 5)]), &all), None, "a lagging voter would delay the others");
         let voters = [1, 2, 3].map(NodeId).to_vec();
         assert_eq!(next(&status(&[1], &[2, 3], &[(2, 1_000), (3, 990)]), &all), Some(Step::Vote(voters)));
         let three = status(&[1, 2, 3], &[], &[(2, 1_000), (3, 1_000)]);
@@ -464,6 +466,6 @@ mod tests {
     fn a_group_goes_to_nodes_that_are_near_and_answer() {
         let of = |has| status(&[1, 2, 3], &[], &[(1, has), (3, 1_000)]);
         assert!(is_close(&of(1_000), NodeId(1), NodeId(2)) && !is_close(&of(10), NodeId(1), NodeId(2)));
-        assert_eq!(next_step(&of(1_000), &members(&[1, 2, 3], &[]), NodeId(2)), None, "changes are made by the one that serves");
+        assert_eq!(next_step(&of(1_000), &members(&[1, 2, 3], &[]), NodeId(2)), None, "only the serving node changes groups");
     }
 }

@@ -1,4 +1,4 @@
-//! Decides which node serves, that is, does the work for the whole cluster. Replaces this node when it is lost.
+//! Chooses the *serving node*, which does the work for the whole cluster, and replaces it when it is lost.
 //!
 //! The serving node leads all raft groups. When it is silent, the others elect new leaders. The leader of the node group then proposes the next
 //! serving node. The proposal is an entry of the raft log, so all nodes agree on it. Such an entry also moves the work away from a node that is alive
@@ -34,7 +34,7 @@ use candidates::{Stand, Unfit, is_late, is_lost, patience, stands, successors};
 
 pub(crate) use candidates::loss;
 
-/// Keeps one node serving. Clones share their state.
+/// Ensures that one node is always serving. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct Takeover {
     steward: Steward,
@@ -72,9 +72,9 @@ struct Watch {
     gone: Option<Instant>,
     /// Groups without a living leader.
     leaderless: HashMap<GroupId, Orphan>,
-    /// Groups that this node has asked another one to lead. It can no longer store in them, so the transfer has to succeed.
+    /// Groups whose leadership this node has begun to transfer. They accept no more writes here, so the transfer must be completed.
     given: HashSet<GroupId>,
-    /// Since when this node leads the node group although another node serves.
+    /// Time since which this node has led the node group while another node is the serving node.
     leads: Option<Instant>,
     /// When this process first saw each member. Silence is counted from then on, so that a new member does not count as lost at once.
     met: HashMap<NodeId, Instant>,
@@ -83,7 +83,7 @@ struct Watch {
 }
 
 impl Takeover {
-    /// Creates the value. Work begins with [`Takeover::run`].
+    /// Does nothing until [`Takeover::run`] is called.
     pub fn new(steward: Steward, ids: IdService) -> Self {
         let lease = steward.links().lease();
         Self { steward, ids, lease, began: Arc::default(), leaves: CancellationToken::new() }
@@ -174,8 +174,8 @@ impl Takeover {
         if home == *us {
             watch.leads = None;
             if let Some(other) = successors.first() {
-                // This node has begun to transfer these groups, so it cannot store in them. Let the other node lead them first, and take them back
-                // from there.
+                // This node has begun to transfer these groups, so they accept no writes here. Complete the transfer first. The other node then hands
+                // the groups back.
                 let stuck: Vec<Group> = groups.iter().filter(|group| watch.given.contains(&group.id())).cloned().collect();
                 hand_over(stuck, *other, watch).await;
             }
@@ -203,19 +203,20 @@ impl Takeover {
         watch.parted.retain(|id| lost(*id));
         let silent = members.list().iter().find(|member| lost(member.id) && !watch.parted.contains(&member.id));
         let Some(Member { id, losses, .. }) = silent else { return };
-        // Do this even if it seems to be done already. The last state of the node may not have arrived, and it may have new clients.
+        // Propose this even if the clients already seem to be declared lost. The node's last state may not have arrived, so the node may have new
+        // clients.
         let change = Change::Lose { node: *id, losses: losses + 1 };
         // Without a majority the proposal gets no answer. The timeout keeps it from delaying elections. If it succeeds later, it still counts only
         // once.
         match timeout(self.lease, self.nodes().group.propose(change.encode())).await {
             Ok(Ok(_)) => tracing::warn!(node = %id, "a node is silent: the others go on without its clients"),
-            _ => return tracing::debug!(node = %id, "given up again soon"),
+            _ => return tracing::debug!(node = %id, "clients not declared lost yet, will retry"),
         }
         watch.parted.insert(*id);
     }
 
-    /// Whether the last known leader of a group is alive, but no longer leads. After a restart it may lack entries that the others have. Then they do
-    /// not elect it.
+    /// Whether the last known leader of a group is alive, but no longer leads. This happens if it lacks entries after a restart, because the other
+    /// nodes then do not elect it.
     async fn has_stopped_leading(&self, group: &Group, leader: Option<NodeId>) -> bool {
         let silent = leader.and_then(|leader| self.steward.links().seen(leader).silent);
         let heard = silent.is_some_and(|silent| silent < patience(self.lease, Duration::ZERO));
@@ -239,7 +240,7 @@ impl Takeover {
         let unfit = |id: NodeId| self.unfit(members, id);
         if let Some(next) = successors(members, close, unfit).first().filter(|next| unfit(**next) < ours) {
             if let Some(why) = gate.cannot_store() {
-                tracing::warn!(why, "this node stores nothing: another one is to serve");
+                tracing::warn!(why, "this node cannot store: another node takes over");
             }
             self.serve(*next, members, true).await;
         }
@@ -250,15 +251,15 @@ impl Takeover {
         let change = Change::Serve { node: next, turn: members.turn() + 1, handed };
         match timeout(STEP_MAX, self.nodes().group.propose(change.encode())).await {
             Ok(Ok(_)) => tracing::warn!(node = %next, "another node serves from now on"),
-            Ok(Err(err)) => tracing::debug!(%err, "said again soon"),
+            Ok(Err(err)) => tracing::debug!(%err, "proposal failed, will retry"),
             Err(_) => tracing::debug!("no majority answers"),
         }
     }
 
-    /// Number of the turn in which this node serves now. `Err`: why it does not serve, or cannot be sure that it does.
+    /// Number of the turn in which this node serves now.
     ///
     /// # Errors
-    /// A text for the operator.
+    /// This node does not serve, or cannot be sure that it does. The text gives the reason for the operator.
     pub async fn serves(&self) -> Result<u64, String> {
         let Nodes { node: us, shards, group: node_group, agreed, .. } = self.nodes();
         let members = agreed.members();
@@ -282,8 +283,8 @@ impl Takeover {
         }
         let sure = match timeout(2 * self.lease, node_group.read_barrier()).await {
             Ok(Ok(())) => true,
-            // Another node leads the node group, and will soon return it. Until this node has caught up with the log, it cannot know whether it still
-            // serves.
+            // Another node leads the node group, and will soon hand the leadership back. This node cannot know whether it still serves until it has
+            // caught up with the log.
             Ok(Err(ReadError::NotLeader { hint: Some(leader) })) => {
                 node_group.has_settled() && !is_lost(&self.steward.links().seen(leader), self.lease, Duration::MAX)
             }
@@ -352,7 +353,7 @@ impl Takeover {
             }
         };
         if timeout(ANNOUNCE_STOP_MAX, known).await.is_err() {
-            tracing::warn!("this node ends, and not all others know what follows");
+            tracing::warn!("this node stops before all others have confirmed the announcement");
         }
     }
 }
@@ -378,7 +379,7 @@ async fn elect(orphans: Vec<Group>, stand: Stand, watch: &mut Watch) {
     stream::iter(wanted).for_each_concurrent(STEPS_AT_ONCE, |group| async move { drop(group.stand().await) }).await;
 }
 
-/// Asks another node to lead these groups. Each round repeats it, because a request may be lost, or arrive before the last entries.
+/// Asks another node to lead these groups. Each round repeats the request, because a request may be lost, or arrive before the last entries.
 async fn hand_over(groups: Vec<Group>, to: NodeId, watch: &mut Watch) {
     watch.given.extend(groups.iter().map(Group::id));
     stream::iter(groups).for_each_concurrent(STEPS_AT_ONCE, |group| async move { drop(group.transfer_leader(to).await) }).await;

@@ -3,8 +3,8 @@
 use wk_proto::node::v1::{Instance, State, Table};
 use wk_types::{Daemon, InstanceName};
 
-/// One text for each failing process, which begins with its name. A process that works again after a restart is not listed, nor one that waits for
-/// another.
+/// Returns one text for each failing process. Each text begins with the name of the process. Processes that are only restarting, or that wait for
+/// another process, are not listed.
 pub(crate) fn of_processes(table: &Table) -> Vec<String> {
     if table.quiescing {
         return Vec::new();
@@ -45,6 +45,6 @@ mod tests {
         assert_eq!(said(Some(row("gateway@0", State::Failed))), ["gateway@0 does not run"]);
         assert_eq!(said(None), ["gateway was stopped"]);
         assert_eq!(of_processes(&Table::default()), [""; 0], "the node is starting");
-        assert_eq!(of_processes(&Table { admitted: true, quiescing: true, ..Table::default() }), [""; 0], "it stops as a whole");
+        assert_eq!(of_processes(&Table { admitted: true, quiescing: true, ..Table::default() }), [""; 0], "the whole node is stopping");
     }
 }

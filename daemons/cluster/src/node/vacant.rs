@@ -43,7 +43,7 @@ pub(crate) fn look(beside: &Beside) -> Result<(), VacantError> {
     if data.join(ASIDE).exists() {
         return Err(VacantError::Interrupted { folder: data.clone() });
     }
-    // If `rootDir` is not set, there is only one other place.
+    // If `rootDir` is not set, only the subfolder `data` of the data folder is checked.
     let of_root = Some(root).filter(|root| !root.as_os_str().is_empty()).map(|root| [root.clone(), root.join("data")]);
     let mut places = std::iter::once(data.join("data")).chain(of_root.into_iter().flatten());
     match places.find(|place| place != data && has_data(place) && !is_served(place)) {

@@ -9,7 +9,8 @@ use wk_types::NodeId;
 pub struct Told(BTreeMap<NodeId, Vec<&'static str>>);
 
 impl Told {
-    /// Keys whose values differ from those of the serving node. `None`: all of them were returned before.
+    /// Records the configuration keys in which `node` differs from the serving node, and returns them as a text for the log. `None`: all these keys
+    /// were reported before.
     pub fn news(&mut self, node: NodeId, keys: Vec<&'static str>) -> Option<String> {
         let before = self.0.insert(node, keys.clone()).unwrap_or_default();
         keys.iter().any(|key| !before.contains(key)).then(|| keys.join(", "))

@@ -22,7 +22,7 @@ use super::secure::Wire;
 use super::serve::answered;
 use crate::limits::{COPIES_AT_ONCE, COPY_BYTES_PER_S, COPY_STALLED_MAX, PEER_FRAME_BYTES_MAX, PEER_SILENT_MAX};
 
-/// Interval at which the sender checks that the receiving node is still heard.
+/// Interval at which the sender checks that the receiving node is still alive.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Maximum time that a snapshot waits while too many others are being sent.
@@ -61,8 +61,8 @@ fn is_refused(shared: &Shared, target: NodeId) -> bool {
     seen.said.is_some_and(|said| !said.refuses_copies.is_empty())
 }
 
-/// Sends a snapshot. If too many others are in progress, it fails soon, and a later attempt sends newer rows. A longer wait would keep old log
-/// entries on disk.
+/// Sends a snapshot. If too many others are in progress, it fails soon, and a later attempt sends newer rows. Waiting longer would prevent old log
+/// entries from being purged.
 pub(super) async fn send(shared: &Arc<Shared>, target: NodeId, group: GroupId, mut frames: Frames) -> Result<Bytes, NetworkError> {
     if is_refused(shared, target) {
         return Err(NetworkError::Unreachable);

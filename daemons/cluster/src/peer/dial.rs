@@ -109,7 +109,7 @@ impl Shared {
         own_address(&self.settings, self.address, way)
     }
 
-    /// Records an address that was reported for a node. Without a token it is ignored, because then anybody could report one.
+    /// Records an address that was reported for a node. Does nothing if `cluster.token` is not set, because then anybody could report an address.
     pub(super) fn hear_place(&self, node: NodeId, address: String) {
         if !self.settings.token.is_empty() {
             self.places.send_if_modified(|places| places.hear(node, address));

@@ -58,7 +58,7 @@ struct Greeted {
     from: SocketAddr,
 }
 
-/// Connections in the handshake. They have their own limit, so that strangers cannot keep nodes out.
+/// Connections in the handshake. They have their own limit, so that unauthenticated clients cannot lock out real nodes.
 #[derive(Default)]
 struct Newcomers {
     greeting: JoinSet<Option<Greeted>>,
@@ -67,7 +67,8 @@ struct Newcomers {
 }
 
 impl Newcomers {
-    /// Begins a handshake. If there are too many, it aborts the oldest one that does not come from a member's address, or else the oldest one.
+    /// Begins a handshake. If too many are in progress, first aborts the oldest handshake that does not come from a member's address. If all come
+    /// from members, aborts the oldest of them.
     fn take(&mut self, shared: &Arc<Shared>, socket: TcpStream, from: SocketAddr) {
         self.ages.retain(|(newcomer, _)| !newcomer.is_finished());
         if self.ages.len() >= PEER_NEWCOMERS_MAX {
@@ -76,7 +77,7 @@ impl Newcomers {
                 newcomer.abort();
             }
         }
-        // Do the handshake on another thread, so that the cryptography for strangers does not delay heartbeats.
+        // Do the handshake on another thread, so that the cryptography for unauthenticated clients does not delay heartbeats.
         let newcomer = self.greeting.spawn_on(greet(Arc::clone(shared), socket, from), shared.tunnels.runtime());
         self.ages.push_back((newcomer, shared.is_at_member(from.ip())));
     }
@@ -100,16 +101,17 @@ async fn greet(shared: Arc<Shared>, mut socket: TcpStream, from: SocketAddr) -> 
     match tokio::time::timeout(PEER_HELLO_MAX, greeted).await {
         Ok(Ok(greeted)) => return Some(greeted),
         // Usually a program that checks whether the port is open.
-        Ok(Err(HelloError::Stranger)) => tracing::debug!(%from, "a connection was not that of a node"),
-        Ok(Err(HelloError::Io(err))) if has_gone(&err) => tracing::debug!(%from, "a node was looking for another one"),
+        Ok(Err(HelloError::Stranger)) => tracing::debug!(%from, "a connection did not come from a node"),
+        Ok(Err(HelloError::Io(err))) if has_gone(&err) => tracing::debug!(%from, "a node closed the connection in the handshake"),
         Ok(Err(err)) => {
-            // Nodes with the right token have their own log limit, so that log lines about strangers do not suppress theirs.
+            // Nodes with the right token have their own log rate limit, so that warnings about unknown clients do not suppress warnings about these
+            // nodes.
             let limit = if matches!(err, HelloError::Refused(_)) { &REFUSED } else { &STRANGERS };
             if let Some(suppressed) = limit.pass() {
                 tracing::warn!(%from, %err, suppressed, "a node was not let in");
             }
         }
-        Err(_) => tracing::debug!(%from, "a connection said nothing"),
+        Err(_) => tracing::debug!(%from, "a handshake timed out"),
     }
     None
 }
@@ -143,7 +145,8 @@ fn has_gone(err: &io::Error) -> bool {
 }
 
 impl Shared {
-    /// Ends the older connection of a node. The new connection must take the lock before it begins.
+    /// Ends the older connection of a node. The new connection must take the returned lock before it begins, which waits for the older connection to
+    /// end.
     fn turn(&self, node: NodeId) -> (CancellationToken, Arc<tokio::sync::Mutex<()>>) {
         let mut turns = self.turns.lock();
         let turn = turns.entry(node).or_default();
@@ -238,7 +241,7 @@ mod tests {
         Links::open(settings, "c").unwrap()
     }
 
-    /// Half of them send nothing, and the others stop after the first bytes of a node.
+    /// Half of the unknown clients send nothing. The others send only the first bytes of a handshake.
     #[tokio::test]
     async fn strangers_that_hold_every_place_keep_no_node_out() {
         let (here, there) = (open(1), open(2));

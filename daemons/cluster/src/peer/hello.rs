@@ -1,7 +1,7 @@
 //! Handshake of a connection between nodes. Both sides say which node they are, and prove that they know `cluster.token`. If this fails, both sides
 //! log what to do.
 //!
-//! The dialling side proves it first, so a stranger who dials this port learns nothing about the token.
+//! The dialling side sends its proof first, so an attacker who dials this port learns nothing about the token.
 
 use std::io;
 
@@ -212,7 +212,7 @@ mod tests {
         let token = || Err(HelloError::Token.to_string());
         assert_eq!(meet(["a secret", "another"], [1, 1], true).await, [token(), token()]);
         assert_eq!(meet(["", "another"], [1, 1], true).await, [token(), token()]);
-        assert_eq!(meet(["a secret", "a secret"], [1, 2], true).await, [token(), token()], "a machine in between");
+        assert_eq!(meet(["a secret", "a secret"], [1, 2], true).await, [token(), token()], "a man in the middle");
         let refused = || Err("not here".to_owned());
         assert_eq!(meet(["a secret", "a secret"], [1, 1], false).await, [refused(), refused()]);
     }

@@ -38,7 +38,7 @@ pub enum JoinError {
     Io(#[from] std::io::Error),
 }
 
-/// Answers of all other nodes in one round of questions.
+/// Answers of all other nodes in one round of join requests.
 #[derive(Debug, Default)]
 struct Round {
     /// Number of nodes that have no cluster yet.

@@ -112,7 +112,8 @@ pub(super) struct Shared {
 /// Lock for parallel connection attempts to one node.
 pub(super) type Race = tokio::sync::Mutex<()>;
 
-/// Newest connection from a node. It ends the older one, and waits until that has ended.
+/// Lets only one connection from a node be served at a time. A new connection cancels the older one through `stop`, and waits on `ended` until the
+/// older one has finished.
 #[derive(Default)]
 pub(super) struct Turn {
     pub(super) stop: CancellationToken,
@@ -196,7 +197,7 @@ impl Links {
         *self.shared.groups.lock() = Some(groups);
     }
 
-    /// Sets the desk that answers requests of other nodes. Call it once.
+    /// Sets the handler that answers requests of other nodes. Call it once.
     pub fn staff(&self, desk: Arc<dyn Desk>) {
         drop(self.shared.desk.set(desk));
     }
@@ -306,7 +307,8 @@ impl Links {
         raft::operate(&self.shared, node, command).await
     }
 
-    /// Finds an address at which a joining node answers. Returns it with the address of this node on the same connection.
+    /// Finds an address at which a joining node answers. Also returns this node's own address on that connection. `says`: the address that the
+    /// joining node reports for itself.
     ///
     /// # Errors
     /// The reasons why no address answers.
@@ -403,8 +405,8 @@ impl Shared {
         self.open(address, target, purpose, &Race::default()).await.map(|(wire, _)| wire)
     }
 
-    /// Opens a connection, and returns it with the description of the other side. Parallel attempts share one `race`, and only one at a time may
-    /// complete the handshake, because each new connection ends the older ones of this node.
+    /// Opens a connection, and returns it with the description of the other side. Parallel attempts share the lock `race`, so that only one at a time
+    /// completes the handshake. This is needed because the other side closes older connections from this node when it accepts a new one.
     pub(super) async fn open(
         &self,
         address: &str,

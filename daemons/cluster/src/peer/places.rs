@@ -1,7 +1,7 @@
 //! Addresses of other nodes. Pure functions.
 //!
 //! The list of members has the address that a node had when it joined. The node may have moved since, so all known addresses are tried. A wrong
-//! address does no harm, because the node that answers says its id and proves the token.
+//! address does no harm, because the node that answers must send its id and prove that it knows the token.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +12,7 @@ use super::hello::HelloError;
 use super::links::Settings;
 use crate::limits::MEMBERS_IN_CLUSTER;
 
-/// Number of reported addresses that are kept for each node. All other nodes together can report fewer at a time, so a current address is never
+/// Number of reported addresses that are kept for each node. This is more than all other nodes can report at one time, so a current address is never
 /// dropped.
 const HEARD_MAX: usize = 2 * MEMBERS_IN_CLUSTER;
 
@@ -32,7 +32,7 @@ impl Places {
         Self { reached: text.lines().filter_map(line).collect(), heard: BTreeMap::new() }
     }
 
-    /// Content of the file for the next process. It finds the others by this file if this node has moved.
+    /// Content of the file for the next process, which needs it to find nodes that have changed their addresses.
     pub(super) fn text(&self) -> String {
         self.reached.iter().map(|(node, address)| format!("{node} {address}\n")).collect()
     }

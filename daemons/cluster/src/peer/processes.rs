@@ -28,7 +28,7 @@ pub struct Processes {
 #[derive(Debug, Default)]
 struct Ours {
     table: Option<Table>,
-    /// State that this node last wrote for its other daemons. `None`: none yet.
+    /// State that was last written to the file for the other local daemons, see [`crate::home`]. `None`: none yet.
     noted: Option<Noted>,
     /// Gateways on other nodes to which this node delivers.
     gateways: HashMap<u32, Incarnation>,
@@ -50,7 +50,7 @@ pub(crate) fn is_gateway(row: &Instance) -> bool {
 }
 
 impl Ours {
-    /// Incarnation of the gateway, of which a node has only one.
+    /// Incarnation of this node's gateway. A node has only one gateway.
     fn gateway(&self) -> Option<Incarnation> {
         let mut rows = self.table.iter().flat_map(|table| &table.instances);
         rows.find(|row| is_gateway(row) && row.pid != 0).map(|row| row.incarnation)
@@ -69,7 +69,7 @@ impl Processes {
         self.told.send_replace(());
     }
 
-    /// Records which state the other daemons of this node now use. `us`: this node.
+    /// Records the state that was just written to the file for the other local daemons. `us`: this node.
     pub fn go_by(&self, home: &Home, us: NodeId) {
         let noted = Some(Noted { serves: home.node == us.0, losses: home.losses.into() });
         if std::mem::replace(&mut self.ours.lock().noted, noted) != noted {
@@ -91,7 +91,8 @@ impl Processes {
     /// Adds the processes of this node to its state.
     ///
     /// A gateway is listed only if it started after the clients of this node were last declared lost. An older gateway is about to end. Until then it
-    /// must get no new messages, because its clients later ask for everything after their newest message.
+    /// must get no new messages: its clients will later fetch only messages after their newest one, so they would never get the messages that they
+    /// missed.
     pub(super) fn of_us(&self, state: State) -> State {
         let ours = self.ours.lock();
         let (mut table, gateways) = (ours.table.clone(), ours.gateways.clone());
@@ -152,7 +153,8 @@ mod tests {
 
     const US: NodeId = NodeId(2);
 
-    /// State of the gateway as this node reports it: the losses, its incarnation if it is listed, and whether this is still uncertain.
+    /// Returns what this node reports about its gateway: how often its clients were declared lost, its incarnation if it is listed, and whether the
+    /// report is still provisional.
     fn said(processes: &Processes) -> (u64, Option<u64>, bool) {
         let State { table, losses, begins, .. } = processes.of_us(State::default());
         let named = table.iter().flat_map(|table| &table.instances).find(|row| is_gateway(row));
@@ -178,7 +180,7 @@ mod tests {
         show(&processes, 7);
         assert_eq!(said(&processes), (0, Some(7), true), "nothing is known yet");
         go_by(&processes, 1, 3);
-        assert_eq!(said(&processes), (3, Some(7), true), "it may go on since before this process");
+        assert_eq!(said(&processes), (3, Some(7), true), "the gateway may be older than this process");
         began(&processes, 7, Some(3));
         assert_eq!(said(&processes), (3, Some(7), false));
         go_by(&processes, 1, 4);
@@ -186,7 +188,7 @@ mod tests {
         began(&processes, 8, Some(4));
         show(&processes, 8);
         began(&processes, 7, Some(3));
-        assert_eq!(said(&processes), (4, Some(8), false), "a process that is gone was heard late");
+        assert_eq!(said(&processes), (4, Some(8), false), "a late report of an ended gateway is ignored");
     }
 
     #[test]
@@ -195,8 +197,8 @@ mod tests {
         go_by(&processes, 1, 0);
         show(&processes, 7);
         began(&processes, 7, Some(0));
-        // The node was cut off, so its gateway has ended. The next gateway waits for a serving node. Only then the log shows that the clients were
-        // declared lost.
+        // The node was cut off, so its gateway has ended. The next gateway waits for a serving node. Only then does the log show that the clients
+        // were declared lost.
         show(&processes, 8);
         go_by(&processes, 1, 1);
         began(&processes, 8, Some(1));

@@ -180,7 +180,7 @@ impl Network for PeerNetwork {
         Box::pin(async move { tokio::time::timeout(deadline, asked).await.unwrap_or(Err(NetworkError::Lost)) })
     }
 
-    /// Ignores `_idle`, because a sync on a busy disk may take longer. If the other node is lost, the connection ends, and the stream with it.
+    /// Ignores `_idle`, because a sync on a busy disk may take longer. If the other node is lost, the connection ends, which also ends the stream.
     fn append(&self, target: NodeId, group: GroupId, frames: Frames, _idle: Duration) -> Replies {
         match self.caller(target) {
             Err(error) => Box::pin(futures_util::stream::iter([Err(error)])),

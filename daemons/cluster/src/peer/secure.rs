@@ -1,7 +1,7 @@
 //! Encrypts the connections between nodes.
 //!
 //! Certificates are self-signed and not checked: each process creates its own. `cluster.token` authenticates the nodes. The proof of the token
-//! includes key material of the TLS session (`hello.rs`), so a man in the middle cannot pass it on.
+//! includes key material of the TLS session (`hello.rs`), so a man in the middle cannot relay the proof.
 
 use std::io;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const LABEL: &[u8] = b"EXPORTER-wukongim-node";
 
 /// Connection to another node, encrypted or not.
 pub(crate) trait Wire: AsyncRead + AsyncWrite + Send + Unpin {
-    /// The TCP socket below.
+    /// The underlying TCP socket.
     fn socket(&mut self) -> &mut TcpStream;
 }
 

@@ -1,7 +1,7 @@
 //! Tracks which other nodes are reachable. Pure functions: the caller passes the time.
 //!
-//! Each node numbers the messages about its state. In them it reports the last number that it has received from each other node. So both sides notice
-//! a network fault in one direction: one receives nothing, the other sees that its messages do not arrive.
+//! Each node numbers its state messages. Each message also contains the last number that it has received from each other node. So both sides notice a
+//! network fault in one direction: one side receives nothing, and the other side sees that its messages do not arrive.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use wk_types::NodeId;
 
 use super::processes::is_gateway;
 
-/// Number of own messages whose sending time is remembered. This covers the last seconds.
+/// Number of sent messages whose send time is remembered. This covers the last few seconds.
 const NUMBERS_KEPT: usize = 64;
 
 /// Last known state of another node.
@@ -38,7 +38,8 @@ struct Ended {
 }
 
 impl Other {
-    /// Start of the node's silence: when we last heard it, or when we sent the newest message that it confirmed, whichever is earlier.
+    /// Start of the node's silence: when we last received a message from it, or when we sent the newest message that it confirmed, whichever is
+    /// earlier.
     fn silent_since(&self) -> Instant {
         self.hears.map_or(self.heard, |hears| hears.min(self.heard))
     }
@@ -52,8 +53,8 @@ impl Other {
     }
 }
 
-/// Fills gaps in the first messages of a restarted cluster daemon, which does not know the processes of its node yet. The values come from its
-/// previous message. A gateway that was listed stays listed. No other gateway has clients.
+/// Completes the first messages of a restarted cluster daemon, which does not know the processes of its node yet. Missing values are taken from the
+/// node's previous message. A gateway is kept in the table only if it was listed before, because no other gateway can have clients yet.
 fn goes_on(before: &pb::State, said: pb::State) -> pb::State {
     let named = |life| before.table.iter().flat_map(|table| &table.instances).any(|row| row.incarnation == life);
     let mut table = said.table.or_else(|| before.table.clone());
@@ -66,13 +67,15 @@ fn goes_on(before: &pb::State, said: pb::State) -> pb::State {
 pub struct Seen {
     /// Its last message. `None`: nothing was received since this process started.
     pub said: Option<pb::State>,
-    /// Time since we last heard it, or since it last confirmed hearing us. `None`: nothing was received yet.
+    /// Time since the node's last message, or since we sent the newest message that it has confirmed, whichever is longer. `None`: nothing was
+    /// received yet.
     pub silent: Option<Duration>,
     /// How much the clock of the node is ahead of ours. Unit: ms.
     pub clock_ms: i64,
     /// Reason why we cannot connect to the node. Empty: we can.
     pub unreached: String,
-    /// Set while its cluster daemon has restarted but does not work yet: time since the old one ended, and the announced length of the absence.
+    /// Set while the node's cluster daemon has restarted but is not ready yet. Contains the time since the old process ended, and the announced
+    /// length of the absence.
     pub resumes: Option<(Duration, Duration)>,
 }
 
@@ -94,7 +97,7 @@ impl State {
         Self { number: life >> 16, ..Self::default() }
     }
 
-    /// Creates the next message about this node. `of_us` has the fields that are not known here.
+    /// Creates the next message about this node. `of_us` supplies all fields that this module does not track.
     pub fn say(&mut self, now: Instant, of_us: pb::State) -> pb::State {
         self.number += 1;
         self.said.push_back((self.number, now));
@@ -146,7 +149,8 @@ impl State {
         self.away_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     }
 
-    /// Whether all other nodes have confirmed a message that was sent after `moment`. Nodes that we have not heard for `within` are ignored.
+    /// Whether all other nodes have confirmed a message that was sent after `moment`. Nodes that have sent nothing for longer than `within` are
+    /// ignored.
     pub fn heard_since(&self, now: Instant, moment: Instant, within: Duration) -> bool {
         let mut speaking = self.others.values().filter(|other| now.duration_since(other.heard) <= within);
         speaking.all(|other| other.hears.is_some_and(|hears| hears > moment))
@@ -183,11 +187,11 @@ mod tests {
         }
         assert_eq!(left.seen(now, two).silent, Some(Duration::ZERO));
         assert!(left.heard_since(now, began, SECOND) && !left.heard_since(now, now, SECOND));
-        assert!(left.heard_since(now + 5 * SECOND, now, SECOND), "it does not speak any more");
+        assert!(left.heard_since(now + 5 * SECOND, now, SECOND), "a silent node is ignored");
         assert_eq!(
             (right.seen(now, one).silent, right.seen(now, one).clock_ms),
             (Some(SECOND), 2_000),
-            "its last word is not answered yet"
+            "its last message is not confirmed yet"
         );
         // From now on messages of `right` are lost.
         for _ in 0..5 {
@@ -197,7 +201,7 @@ mod tests {
             right.say(now, pb::State::default());
         }
         assert_eq!(left.seen(now, two).silent, Some(5 * SECOND));
-        assert_eq!(right.seen(now, one).silent, Some(5 * SECOND), "it hears that nothing of it arrives");
+        assert_eq!(right.seen(now, one).silent, Some(5 * SECOND), "`right` notices that its messages do not arrive");
     }
 
     #[test]
@@ -232,20 +236,21 @@ mod tests {
             (news, said.losses, said.begins, lives(&state))
         };
         let begins = |table| pb::State { table, begins: true, ..pb::State::default() };
-        assert_eq!(hear(begins(table(7))), (true, 0, true, vec![7, 7]), "a gateway that was never named");
+        assert_eq!(hear(begins(table(7))), (true, 0, true, vec![7, 7]), "a gateway that was never listed");
         let said = pb::State { table: table(7), losses: 2, met: [(1, 7)].into(), ..pb::State::default() };
         assert_eq!(hear(said), (true, 2, false, vec![7, 7]));
         assert_eq!(hear(begins(None)), (false, 2, false, vec![7, 7]));
         assert_eq!(hear(begins(table(7))), (false, 2, false, vec![7, 7]));
-        assert_eq!(hear(begins(table(8))), (true, 2, false, vec![8]), "the next one has no clients yet");
-        assert_eq!(hear(begins(table(7))), (true, 2, false, vec![7]), "one that was given up does not come back");
-        assert!(hear(pb::State::default()).3.is_empty(), "a program of an earlier release says nothing of them");
+        assert_eq!(hear(begins(table(8))), (true, 2, false, vec![8]), "the new gateway has no clients yet");
+        assert_eq!(hear(begins(table(7))), (true, 2, false, vec![7]), "a dropped gateway is not listed again");
+        assert!(hear(pb::State::default()).3.is_empty(), "an earlier release reports no processes");
     }
 
     #[test]
     fn a_node_resumes_from_the_last_word_of_its_life_before_until_it_works() {
         let (node, began) = (NodeId(3), Instant::now());
-        // First only with message numbers, as in an earlier release, then with a random number for each process.
+        // In the first run, restarts are detected only by message numbers, as with an earlier release. In the second run, each process has its own
+        // `life`.
         for lives in [[0, 0, 0], [7, 5, 9]] {
             let mut state = State::default();
             let mut hear = |at_s: u32, life: usize, number, begins, back_within_ms| {
@@ -256,7 +261,7 @@ mod tests {
             };
             assert_eq!([hear(0, 0, 1, true, 0), hear(1, 0, 9, false, 9_000)], [None, None], "it was not known before");
             assert_eq!(hear(3, 1, 1, true, 0), Some((2 * SECOND, 9 * SECOND)));
-            assert_eq!(hear(5, 2, 1, true, 0), Some((4 * SECOND, 9 * SECOND)), "a life that never worked counts for nothing");
+            assert_eq!(hear(5, 2, 1, true, 0), Some((4 * SECOND, 9 * SECOND)), "a process that never became ready does not reset the time");
             assert_eq!([hear(6, 2, 2, false, 0), hear(7, 2, 3, true, 0)], [None, None]);
         }
     }

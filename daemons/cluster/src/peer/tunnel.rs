@@ -1,4 +1,4 @@
-//! Tunnels to processes on other nodes. Each such process has a local socket here, from which all bytes are forwarded to the process.
+//! Tunnels to processes on other nodes. For each remote process, this node opens a local socket and forwards all its bytes to that process.
 //!
 //! So the daemons connect to each other in the same way on all nodes, and need neither token nor keys. Each local connection has its own connection
 //! between the nodes. Tunnels run on their own thread, so that they do not delay heartbeats.

@@ -50,7 +50,7 @@ impl Shared {
 
 /// Whether another process answers at the address of the node. `answered`: number of that process, if it is connected.
 fn is_twin(answered: Option<u64>, life: u64) -> bool {
-    // UNTIL 0.4: the comparisons with 0, because earlier releases send no number.
+    // UNTIL 0.4: the comparisons with 0 are needed because earlier releases send no number.
     answered.is_some_and(|answered| answered != 0 && life != 0 && answered != life)
 }
 
@@ -61,7 +61,7 @@ mod tests {
     #[test]
     fn a_node_is_the_life_that_answers_at_its_address() {
         assert!(is_twin(Some(5), 6) && !is_twin(Some(5), 5));
-        assert!(!is_twin(None, 6), "the one before has ended");
+        assert!(!is_twin(None, 6), "the previous process has ended");
         assert!(!is_twin(Some(0), 6) && !is_twin(Some(5), 0), "an earlier release");
     }
 }

@@ -10,14 +10,14 @@ use crate::channel::rows::decode_journal;
 
 const DAY_S: i64 = 86_400;
 
-/// Limits may remove only messages that were stored before this second. Messages younger than `safe_s` stay, because clients may still repeat them.
-/// So do messages that a consumer of the journal has not read yet.
+/// Returns the time before which a message must have been stored for limits to remove it. Messages younger than `safe_s` are kept, because clients
+/// may still resend them. Messages that a consumer of the journal has not read yet are kept too.
 pub fn touchable_before(db: &DataDb, group: GroupId, now_s: i64, safe_s: i64) -> Result<i64, StoreError> {
     // The first unread message is the oldest, unless the clock was set back since then.
     Ok(oldest_unread(db, group)?.map_or(now_s, |second| second.min(now_s)) - safe_s)
 }
 
-/// Time at which the first message was stored that a consumer of the journal has not read. Unit: s.
+/// Storage time of the first message that some consumer of the journal has not read. Unit: s.
 fn oldest_unread(db: &DataDb, group: GroupId) -> Result<Option<i64>, StoreError> {
     next_stored(db, group, Cursors::read(db, group)?.read_up_to())
 }
@@ -48,9 +48,9 @@ fn first_stored(db: &DataDb, journal: &[u8]) -> Result<Option<i64>, StoreError> 
     Ok(None)
 }
 
-/// Whether the clock can be trusted. A clock that jumped ahead makes all messages look old at once: then there are old messages, but none that are
-/// between one and eight days old. Messages of the last day do not count, because they may be newer than the jump. So a restart does not change the
-/// result.
+/// Whether the clock can be trusted. A clock that jumped ahead makes all messages look old at once. So the clock is suspicious if there are older
+/// messages, but none between one and eight days old. Messages of the last day are ignored, because they may have been stored after the jump. The
+/// check uses only stored data, so a restart does not change the result.
 pub fn is_plausible(db: &DataDb, now_s: i64) -> Result<bool, StoreError> {
     let (mut newest, mut fault) = (None, Ok(()));
     db.visit(Cf::Chan, &[], &[u8::MAX; 3], Direction::Forward, |key, value| {
@@ -63,7 +63,7 @@ pub fn is_plausible(db: &DataDb, now_s: i64) -> Result<bool, StoreError> {
     fault.map(|()| newest.is_none_or(|newest| newest >= now_s - 8 * DAY_S))
 }
 
-/// Time at which the newest message of a channel before `second` was stored. Unit: s.
+/// Storage time of the channel's newest message that is older than `second`. Unit: s.
 fn newest_before(db: &DataDb, key: &[u8], value: &[u8], second: i64) -> Result<Option<i64>, StoreError> {
     let (bucket, row, _) = log_of(key, value)?;
     let last_s = row.last_ms.div_euclid(1000);

@@ -51,8 +51,8 @@ pub struct Settings {
     pub types: BTreeMap<u8, Limits>,
     /// Limit for the size of all messages in files. 0: no limit. Unit: bytes.
     pub total_bytes: u64,
-    /// Limits never remove younger messages, because senders may still repeat them. Six walks take place in this time, and ten times as many while
-    /// `total_bytes` is exceeded.
+    /// Limits never remove messages younger than this, because senders may still resend them. One hour, except in tests. The channels are checked six
+    /// times in this period, or 60 times while `total_bytes` is exceeded.
     pub hour: Duration,
     /// A temporary channel that was not used for this time is removed with all its rows.
     pub temporary: Duration,
@@ -83,7 +83,7 @@ impl Settings {
         }
     }
 
-    /// Interval between two walks.
+    /// Interval between two checks of all channels.
     pub fn period(&self) -> Duration {
         self.hour / 6
     }
@@ -122,7 +122,7 @@ mod tests {
         let settings = Settings::of(&config);
         assert_eq!(settings.of_channel(1, None), Limits { age_s: Some(7_776_000), ..Limits::default() });
         assert_eq!(settings.of_channel(2, None), Limits { age_s: Some(7_776_000), count: Some(1000), bytes: None });
-        assert!(settings.of_channel(9, None).is_off(), "0 takes a limit away");
+        assert!(settings.of_channel(9, None).is_off(), "0 disables a limit");
         let own = Limits { count: Some(0), bytes: Some(5), age_s: None };
         assert_eq!(settings.of_channel(2, Some(own)), Limits { age_s: Some(7_776_000), count: Some(0), bytes: Some(5) });
         assert_eq!(settings.limited_types(), None);
@@ -140,6 +140,6 @@ mod tests {
         assert!(settings.keeps_everything(2, zeros) && settings.keeps_everything(9, None));
         assert!(!settings.keeps_everything(2, None) && !settings.keeps_everything(9, Some(Limits { count: Some(5), ..Limits::default() })));
         assert!(!settings.keeps_everything(2, Some(Limits { count: Some(0), ..Limits::default() })), "the age still limits it");
-        assert!(!Settings::default().keeps_everything(2, None), "nothing was said");
+        assert!(!Settings::default().keeps_everything(2, None), "no explicit setting");
     }
 }

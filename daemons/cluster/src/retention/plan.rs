@@ -21,7 +21,7 @@ use crate::shard::keys;
 
 /// Approximate size of an index row of a message. Unit: bytes.
 const INDEX_BYTES: u64 = 40;
-/// Maximum difference between the times in the ids of messages that are stored in the wrong order, because they arrived together. Unit: s.
+/// Messages that arrive together may be stored out of id order. This is the maximum difference between the times in their ids. Unit: s.
 const ID_SPREAD_S: i64 = 60;
 
 /// The oldest messages of a channel, which are to be removed.
@@ -36,7 +36,7 @@ pub struct Due {
     pub first_s: u32,
     /// Approximate size of the removed messages in files. Unit: bytes.
     pub bytes: u64,
-    /// Metadata changes that remove the events of stream messages among them.
+    /// Metadata changes that remove the stream events of the removed messages.
     pub events: Vec<pb::Command>,
 }
 
@@ -65,7 +65,7 @@ impl Due {
 #[derive(Debug, Clone)]
 pub struct Look {
     pub settings: Settings,
-    /// Additional age limit for all channels, while the limit for the size of all messages is exceeded. Unit: s.
+    /// Additional age limit for all channels. Set only while the limit for the total size of messages is exceeded. Unit: s.
     pub pressure_s: Option<u64>,
     /// Current time. Unit: s since 1970.
     pub now_s: i64,
@@ -91,7 +91,7 @@ impl Look {
         for prefix in prefixes {
             db.visit(Cf::Chan, &prefix, &store_keys::prefix_end(&prefix), Direction::Forward, &mut look)?;
         }
-        // Channels with limits of their own, whose type has none.
+        // Also check channels that have their own limits although their type has no limit.
         for (kind, id) in own.keys().filter(|(kind, _)| types.as_ref().is_some_and(|types| !types.contains(kind))) {
             for id in [id.clone(), format!("{id}{CMD_SUFFIX}")] {
                 let key = store_keys::chan(bucket, *kind, id.as_bytes());
@@ -162,7 +162,7 @@ pub(super) fn old_until(log: &Log<'_>, second: i64) -> Result<u64, StoreError> {
     fault.map(|()| end)
 }
 
-/// Smallest sequence number, at least `first`, from which on the messages take no more than `bytes` in files.
+/// Smallest sequence number, at least `first`, such that this message and all later ones take at most `bytes` on disk.
 fn within(log: &Log<'_>, first: u64, bytes: u64) -> u64 {
     let end = log.row.last_seq + 1;
     if log.bytes(first, end) <= bytes {
@@ -233,7 +233,7 @@ pub struct Gap {
     pub bytes: u64,
 }
 
-/// Finds the trimmed channels of a bucket. They have to be found again after each start.
+/// Finds the trimmed channels of a bucket. This is needed after each start, because the list is kept only in memory.
 pub fn gaps(db: &DataDb, bucket: Bucket) -> Result<Vec<Gap>, StoreError> {
     let prefix = bucket.index().to_be_bytes();
     let (mut gaps, mut fault) = (Vec::new(), Ok(()));

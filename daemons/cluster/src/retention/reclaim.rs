@@ -1,4 +1,5 @@
-//! Frees the disk space of removed messages. Files are rewritten when enough of their data was removed, one piece at a time, the smallest first.
+//! Frees the disk space of removed messages. Neighbouring buckets form a *piece*. A piece is compacted when enough of its data was removed. Pieces
+//! are compacted one at a time, the smallest first.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ pub struct Reclaim(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    /// Estimated space by bucket. Unit: bytes.
+    /// Estimated space that is still to be freed, by bucket. Unit: bytes.
     owed: Mutex<BTreeMap<Bucket, u64>>,
     wake: Notify,
     gauge: IntGauge,
@@ -104,7 +105,7 @@ impl Reclaim {
         // Flush first, because removals that are only in memory free no space. Index rows are dropped only after their message is gone from the
         // files.
         if let Err(err) = blocking_flush(db).await {
-            tracing::warn!(%err, "room of removed messages is given back later");
+            tracing::warn!(%err, "disk space of removed messages will be freed later");
             return;
         }
         let (from, to) = bounds(piece.first, piece.last);
@@ -128,17 +129,17 @@ impl Reclaim {
         });
         self.show();
         let left = size(db, piece.first, piece.last);
-        tracing::info!(before = piece.bytes, left, took_ms = began.elapsed().as_millis(), "room of removed messages was given back");
+        tracing::info!(before = piece.bytes, left, took_ms = began.elapsed().as_millis(), "disk space of removed messages was freed");
     }
 }
 
-/// Waits so that the rate limit is kept. True: the node stops.
+/// Sleeps as long as the rate limit requires. Returns true if the node is stopping.
 async fn pause(bytes: u64, took: Duration, stop: &CancellationToken) -> bool {
     let due = Duration::from_millis(bytes.saturating_mul(1000) / RECLAIM_BYTES_PER_S);
     tokio::time::timeout(due.saturating_sub(took), stop.cancelled()).await.is_ok() || stop.is_cancelled()
 }
 
-/// Range of keys for some buckets. A key is reduced to its first 16 bytes, read as one number. The bucket comes first in it.
+/// Range of keys for some buckets. Each key is represented by its first 16 bytes as a big-endian number, whose highest 16 bits are the bucket.
 fn bounds(first: Bucket, last: Bucket) -> (u128, u128) {
     let begin = |bucket: u16| u128::from(bucket) << 112;
     (begin(first.index()), begin(last.index() + 1))

@@ -58,7 +58,7 @@ impl Removal {
         Self { shards: shards.clone(), readers: readers.clone(), reclaim, removed: metrics.removed.clone(), settings }
     }
 
-    /// Removes the oldest messages of channels in one group. Their events are removed first, so that none stays without its message.
+    /// Removes the oldest messages of channels in one group. Their events are removed first, so that no event outlives its message.
     ///
     /// # Errors
     /// [`Refusal`]. Some of the messages may be removed.
@@ -207,7 +207,7 @@ impl Deletion {
     }
 }
 
-/// Removes what was handled from a request. False: nothing is left.
+/// Removes the first `done` items from a request, because they were handled. Returns false if no item is left.
 fn forget_done(request: &mut pb::FindRequest, mut done: usize) -> bool {
     fn cut<T>(names: &mut Vec<T>, done: &mut usize) {
         let count = names.len().min(*done);

@@ -12,8 +12,9 @@ use crate::shard::{events, keys};
 /// Longest time by which an event may be stored before its message. Unit: s.
 const UNDER_WAY_S: i64 = 60;
 
-/// Changes that remove the events of all messages below `first`, and events of the same age without a message. The log of chats and that of commands
-/// share the events of a channel, so the events of the other log are skipped. `kept_s`: time at which the first remaining message was stored, or now.
+/// Returns the changes that remove the events of all messages below `first`. Equally old events that have no message are removed too. A channel's
+/// normal log and its command log store their events together, so events that belong to the other log are skipped. `kept_s`: storage time of the
+/// first remaining message, or the current time if none remains.
 pub(super) fn of_gone(log: &Log<'_>, channel: &pb::ChannelRef, first: u64, kept_s: i64) -> Result<Vec<pb::Command>, StoreError> {
     let mut changes = Vec::new();
     let base = pb::ChannelRef { id: base_id(&channel.id).to_owned(), r#type: channel.r#type };

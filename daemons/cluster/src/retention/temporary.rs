@@ -1,4 +1,5 @@
-//! Removes unused temporary channels. A command to a list of users creates a channel for this list, so these channels would accumulate.
+//! Removes unused temporary channels. Sending a command to a list of users creates a temporary channel for that list. Without removal these channels
+//! would accumulate.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ use super::plan::own_limits;
 use crate::browse::{Log, decode, log_of};
 use crate::shard::keys;
 
-/// Maximum number of index rows by message id that are removed with a channel. Further ones stay.
+/// Maximum number of index rows by message id that are removed with a channel. Any further index rows are left in the database.
 const INDEX_ROWS_MAX: usize = 10_000;
 
 /// A temporary channel that was not used for a long time.
@@ -24,7 +25,7 @@ pub(super) struct Unused {
     pub(super) logs: Vec<(String, u64, Vec<i64>)>,
 }
 
-/// Temporary channels of a bucket without a message since this second. Channels whose own limits keep everything are skipped.
+/// Temporary channels of a bucket that have had no message since `since_s`. Channels whose own limits keep everything are skipped.
 pub(super) fn unused(db: &DataDb, bucket: Bucket, settings: &Settings, since_s: i64) -> Result<Vec<Unused>, StoreError> {
     let own = own_limits(db, bucket)?;
     let keeps = |id: &String| {

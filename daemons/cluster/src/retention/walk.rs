@@ -1,4 +1,4 @@
-//! Checks the channels that this node leads, and removes messages over a limit.
+//! Periodically checks the channels of the groups that this node leads, and removes messages over a limit.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ use crate::error::Refusal;
 
 /// A suspicious system clock is trusted after this time.
 const BELIEVED_AFTER: Duration = Duration::from_secs(86_400);
-/// A clock that jumps ahead by more than this is checked again. The reason may also be that the machine slept. Unit: ms.
+/// If the system clock jumps ahead by more than this, its plausibility is checked again. A suspended machine also causes such a jump. Unit: ms.
 const JUMP_MS: i64 = 60_000;
 
 /// Repeated walk through all channels.
@@ -26,7 +26,7 @@ pub struct Walk {
     settings: Settings,
     /// 1 while nothing is removed because the clock may be wrong.
     doubtful: IntGauge,
-    /// Time of the last known jump of the clock, or of the start.
+    /// Time of the last known jump of the clock. Initially the start of this process.
     set: Instant,
     /// Difference between the system clock and the monotonic one at the last check. Unit: ms.
     offset_ms: i64,
@@ -134,7 +134,8 @@ impl Walk {
         Ok(())
     }
 
-    /// While all messages together are too large, each walk reduces the age limit by a tenth, so that the oldest messages are removed first.
+    /// While the total size of the messages is over its limit, each walk reduces the age limit by a tenth, so that the oldest messages are removed
+    /// first.
     async fn press(&mut self) -> Result<(), Refusal> {
         let (owed, total) = (self.removal.reclaim.owed(), self.settings.total_bytes);
         let settings = self.settings.clone();
@@ -174,7 +175,8 @@ impl Walk {
         let believed = self.set.elapsed() >= BELIEVED_AFTER || self.read(move |db| Ok(guard::is_plausible(db, now_s)?)).await?;
         if !believed && self.clock == Belief::Unknown {
             tracing::warn!(
-                "there are no messages from the last days: is the clock of this machine right? No limit removes any for a day, or until there are"
+                "there are no messages from the last days: is the clock of this machine right? Retention is paused for a day, or until \
+                 such messages exist"
             );
         }
         self.clock = if believed { Belief::Believed } else { Belief::Doubtful };

@@ -105,7 +105,7 @@ pub fn status(shards: &Shards) -> pb::StatusReply {
     pb::StatusReply { node_id, slot_groups, groups, ..pb::StatusReply::default() }
 }
 
-/// Copies of a group, as far as node `us` knows them.
+/// State of each replica of a group, as far as node `us` knows it.
 fn copies(status: &Status, us: NodeId) -> Vec<pb::Copy> {
     let leads = status.leader == Some(us);
     let copy = |node: NodeId, votes| {

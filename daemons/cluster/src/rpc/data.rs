@@ -186,7 +186,7 @@ impl Dispatch {
         None
     }
 
-    /// Finds conversations with news. Answers at once if the rows are in memory.
+    /// Finds conversations with new messages. Answers at once if the rows are in memory.
     fn news(&self, answer: Answer, request: pb::NewsRequest) {
         match news::news(&self.shards.db().in_memory(), &self.lasts, &request, ROWS_INLINE) {
             Ok(reply) => answer.done(ReplyResult::News(reply)),
@@ -257,7 +257,7 @@ impl Dispatch {
     async fn journal_rows(&self, request: pb::JournalRequest) -> Result<pb::JournalReply, Refusal> {
         let channel = self.shards.channel_of_shard(request.group).ok_or_else(|| Refusal::rejected("no such group"))?;
         if !request.after_each.is_empty() && request.after_each.len() != request.buckets.len() {
-            return Err(Refusal::rejected("not every bucket has its index"));
+            return Err(Refusal::rejected("after_each must have one index for each bucket"));
         }
         let after_each = request.after_each.iter().copied().chain(std::iter::repeat(0));
         let buckets = request.buckets.iter().zip(after_each).filter_map(|(bucket, after)| Some((u16::try_from(*bucket).ok()?, after)));
@@ -301,7 +301,7 @@ impl Dispatch {
         let mut by_group: std::collections::BTreeMap<u32, Vec<CursorChange<'_>>> = std::collections::BTreeMap::new();
         for cursor in cursors {
             if cursor.consumer.is_empty() || cursor.consumer.len() > CONSUMER_BYTES_MAX {
-                return Err(Refusal::rejected("consumer has no name or a long one"));
+                return Err(Refusal::rejected("consumer name is empty or too long"));
             }
             let bucket = u16::try_from(cursor.bucket).map_err(|_| Refusal::rejected("bucket is out of range"))?;
             if let Some(owner) = owner {
@@ -314,8 +314,8 @@ impl Dispatch {
         let mut saving = FuturesUnordered::new();
         for (shard, changes) in by_group {
             let channel = self.shards.channel_of_shard(shard).ok_or_else(|| Refusal::rejected("no such group"))?;
-            // A group without data has no appends of an older owner, and a bucket gets its cursor with its first message. So the group can stay
-            // closed.
+            // A group without data has no appends of an older owner, and a bucket gets its cursor with its first message. So there is nothing to
+            // save, and the group need not be opened.
             let empty = owner.is_some() && !channel.is_started() && changes.iter().all(|change| change.index == 0);
             if empty || channel.group().is_none() && changes.iter().all(|change| change.remove) {
                 continue;

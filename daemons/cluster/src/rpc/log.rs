@@ -1,4 +1,4 @@
-//! Raft logs for operators: which users and channels were changed, and how. Contents are left out, because they include tokens.
+//! Shows raft log entries to operators: which users and channels were changed, and how. Contents are left out, because they include tokens.
 
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change as Row;

@@ -81,8 +81,8 @@ impl NodesService {
                     }
                 }
                 said = trouble;
-                // After a restart, wait until all nodes were heard. If a process were missing in the table for a moment, messages in flight to it
-                // would be lost.
+                // After a restart, wait until every node has sent its state. If a process were missing in the table for a moment, messages in flight
+                // to it would be lost.
                 if around.unheard == 0 || began.elapsed() > AWAY_AFTER {
                     processes.deliver_to(around.gateways());
                     self.around.send_if_modified(|known| known.replace(around.table.clone()) != Some(around.table));
@@ -120,7 +120,7 @@ impl NodesService {
         self.steward.as_ref().map(|steward| steward.links().seen(node)).unwrap_or_default()
     }
 
-    /// Configuration keys whose values differ between a node and the one that serves.
+    /// Configuration keys whose values differ between `node` and the serving node `home`.
     fn unlike(&self, node: NodeId, home: NodeId) -> Vec<String> {
         self.steward.iter().flat_map(|steward| steward.links().unlike(node, home)).map(str::to_owned).collect()
     }
@@ -177,7 +177,7 @@ impl NodesService {
         })
     }
 
-    /// Whether a node was heard within [`AWAY_AFTER`].
+    /// Whether a node has been in contact within [`AWAY_AFTER`].
     fn is_here(&self, node: NodeId) -> bool {
         self.seen(node).silent.is_some_and(|silent| silent <= AWAY_AFTER)
     }
@@ -263,7 +263,7 @@ impl Service for NodesService {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<ClusterTable, tonic::Status>> + Send>>;
 
     async fn watch(&self, request: Request<pb::TableRequest>) -> Result<Response<Self::WatchStream>, tonic::Status> {
-        tracing::debug!(instance = request.get_ref().instance, "wants to hear of other nodes");
+        tracing::debug!(instance = request.get_ref().instance, "a process watches the table of other nodes");
         let tables = WatchStream::new(self.around.subscribe()).filter_map(|table| std::future::ready(table.map(Ok)));
         Ok(Response::new(Box::pin(tables.take_until(self.streams.clone().cancelled_owned()))))
     }

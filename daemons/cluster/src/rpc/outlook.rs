@@ -84,7 +84,7 @@ mod tests {
         NodeState { id, whole: true, silent_ms: Some(40), ..NodeState::default() }
     }
 
-    /// Conclusions when node 1 serves and the first `votes` nodes vote.
+    /// Builds the reply for a cluster in which node 1 serves and the first `votes` nodes vote.
     fn of(nodes: Vec<NodeState>, votes: u32) -> NodesReply {
         let troubles = nodes.iter().flat_map(|node| troubles(node, 1, &[], &[])).collect();
         judged(NodesReply { node: 1, home: 1, nodes, votes: (1..=votes).collect(), troubles, ..NodesReply::default() })

@@ -80,7 +80,8 @@ impl Dispatch {
         }
     }
 
-    /// Whether the request only acknowledges offline commands, and none are offered. Apps send this at every start, so it must not cost a log entry.
+    /// Whether the request is only an acknowledgement of offline commands that would change nothing. Apps send one at every start, so it must not
+    /// cost a log entry.
     fn is_idle(&self, request: &pb::ProposeRequest) -> bool {
         let [pb::Command { change: Some(pb::command::Change::Ack(ack)), .. }] = request.commands.as_slice() else { return false };
         offers(self.shards.db(), &ack.uid).is_ok_and(|offers| offers.ignores(ack.seq))

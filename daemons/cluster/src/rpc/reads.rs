@@ -25,7 +25,8 @@ pub(super) fn lookup(db: &DataDb, request: &pb::LookupRequest) -> Result<pb::Loo
     Ok(pb::LookupReply { answers: request.queries.iter().map(answer).collect() })
 }
 
-/// Whether a lookup reads the logs of channels. For a user with many conversations this takes long, and must not delay the lookups of messages.
+/// Whether a lookup reads the state of channel logs. This takes long for a user with many conversations, and must not delay the lookups that message
+/// delivery needs.
 pub(super) fn asks_heads(request: &pb::LookupRequest) -> bool {
     request.queries.iter().any(|query| matches!(query.of, Some(pb::query::Of::Head(_))))
 }

@@ -76,8 +76,8 @@ pub fn check_propose(request: &pb::ProposeRequest) -> Result<Vec<Bucket>, Refusa
     if members.max(owed) > MEMBERS_MAX { Err(Refusal::too_large("too many members")) } else { Ok(buckets) }
 }
 
-/// Checks that a request uses only these features of the cluster. Otherwise a node of an earlier release would refuse the unknown commands when it
-/// applies the log, and acknowledged changes would be lost. `buckets`: buckets of the request's commands.
+/// Checks that a request uses only features that the cluster has enabled (`features`). Otherwise a node of an earlier release would refuse the
+/// unknown commands when it applies the log, and acknowledged changes would be lost. `buckets`: buckets of the request's commands.
 ///
 /// # Errors
 /// The request needs a newer feature.
@@ -125,7 +125,7 @@ pub fn makes_room(command: &pb::Command) -> bool {
     use pb::command::Change as C;
     match &command.change {
         Some(C::Unspool(_) | C::RemoveDead(_)) => true,
-        // One such letter stands for many skipped messages, which then need no letters of their own.
+        // A dead letter of kind `Passed` replaces the dead letters of many skipped messages, so it saves space too.
         Some(C::DeadLetter(letter)) => matches!(letter.what, Some(pb::dead_letter::What::Passed(_))),
         _ => false,
     }
@@ -159,7 +159,7 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
             keys::conversation(&change.uid, channel(change.channel.as_ref())?)?;
             let needs_kinds = !matches!(change.how(), pb::How::Leave | pb::How::IfPresent);
             if change.how() == pb::How::Unspecified || needs_kinds && change.kinds() == pb::Kinds::Unspecified {
-                return Err(Refusal::rejected("conversation is changed in no known way, or is for nothing"));
+                return Err(Refusal::rejected("conversation change has no `how` or no `kinds`"));
             }
             Ok(0)
         }
@@ -169,7 +169,7 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
             keys::owed(channel, 0)?;
             owe.uids.iter().try_for_each(|uid| keys::check_uid(uid).map(drop))?;
             let known = matches!(owe.how(), pb::How::Join | pb::How::Leave | pb::How::IfMissing);
-            if known { Ok(owe.uids.len()) } else { Err(Refusal::rejected("nothing of this kind can be owed")) }
+            if known { Ok(owe.uids.len()) } else { Err(Refusal::rejected("this `how` is not allowed in a pending conversation change")) }
         }
         C::Paid(key) => {
             let channel = channel(key.channel.as_ref())?;

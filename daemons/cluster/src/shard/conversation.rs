@@ -1,6 +1,6 @@
 //! Conversations of users: format of their rows, and the effect of a change on a row.
 //!
-//! Positions only grow: the larger value wins. So changes may arrive in any order, and more than once.
+//! Positions are merged by maximum, so position changes may arrive in any order, and more than once. Only joining and leaving reset a position.
 
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::{How, Kinds};
@@ -122,15 +122,15 @@ mod tests {
         assert_eq!(positions(row), Some((3, 7, 8, 3)));
         assert_eq!(changed(row, &change(How::IfMissing, Kinds::Both, 99, 99, 99), 12), row, "nothing is missing");
         let joined = changed(row, &change(How::Join, Kinds::Both, 9, 0, 50), 12);
-        assert_eq!(positions(joined), Some((3, 9, 0, 3)), "unseen commands stay unseen, what was deleted shows again");
+        assert_eq!(positions(joined), Some((3, 9, 0, 3)), "a join keeps the position of commands, and resets `deleted`");
         assert_eq!(changed(row, &change(How::Leave, Kinds::Unspecified, 0, 0, 0), 13), None);
         assert_eq!(changed(None, &change(How::IfPresent, Kinds::Chat, 9, 0, 0), 13), None);
         let denied = changed(row, &change(How::Leave, Kinds::Chat, 0, 0, 0), 13);
-        assert_eq!(positions(denied), Some((2, 0, 0, 3)), "commands go on");
+        assert_eq!(positions(denied), Some((2, 0, 0, 3)), "the user still gets commands");
         assert_eq!(changed(denied, &change(How::Leave, Kinds::Chat, 0, 0, 0), 13), denied);
         assert_eq!(changed(denied, &change(How::Leave, Kinds::Commands, 0, 0, 0), 13), None);
         let commands = changed(None, &change(How::IfMissing, Kinds::Commands, 9, 9, 4), 13);
-        assert_eq!(positions(commands), Some((2, 0, 0, 4)), "only what was asked for is made");
+        assert_eq!(positions(commands), Some((2, 0, 0, 4)), "only the requested kind is created");
         let both = changed(commands, &change(How::IfMissing, Kinds::Both, 9, 0, 8), 14);
         assert_eq!(positions(both), Some((3, 9, 0, 4)), "the chat was missing");
         assert_eq!(both.map(|row| (row.created_at_ms, row.updated_at_ms)), Some((13, 14)));

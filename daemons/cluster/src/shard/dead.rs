@@ -1,5 +1,5 @@
-//! Dead letters: events that an endpoint did not accept. The key of a row has endpoint, time and number. A counter for each endpoint has the number
-//! and size of its letters, so that the oldest are removed above a limit.
+//! Dead letters: events that an endpoint did not accept. The key of a row consists of endpoint, time and number. Each endpoint has a counter row with
+//! the number and total size of its letters. When either exceeds its limit, the oldest letters are removed.
 
 use bytes::{BufMut, BytesMut};
 use prost::Message;

@@ -3,8 +3,8 @@
 //! A stream has a head row (revision, last sequence number, last event from each api) and one row for each event key. While the text of an event key
 //! grows, each save adds a row with only the new piece. When the event key ends, the pieces are joined in its row.
 //!
-//! A save must have the revision after the stored one, otherwise it is refused. So a late save by an earlier owner cannot undo changes of its
-//! successor.
+//! The revision of a save must be the stored revision plus one, otherwise it is refused. So a late save by an earlier owner cannot undo changes of
+//! its successor.
 
 use std::collections::HashMap;
 
@@ -119,10 +119,10 @@ pub fn check(change: &pb::EventsChange) -> Result<Bucket, Refusal> {
     Ok(stream.bucket())
 }
 
-/// Whether a save has the revision after the stored one. `Ok(false)`: this save is already stored.
+/// Whether the revision of a save is the stored revision plus one. `Ok(false)`: this save is already stored.
 ///
 /// # Errors
-/// Another owner has saved the stream since then.
+/// Another owner has saved the stream in the meantime.
 pub(super) fn follows(overlay: &Overlay, db: &DataDb, change: &pb::EventsChange) -> Result<Result<bool, Refusal>, StoreError> {
     let (Ok(stream), Some(new)) = (StreamPrefix::of(change.of.as_ref()), &change.events) else {
         return Ok(Err(Refusal::rejected("save of no events")));
@@ -183,7 +183,7 @@ pub fn of_channel(db: &DataDb, channel: &pb::ChannelRef) -> Result<Vec<String>, 
     }
     let prefix = meta(keys::bucket(&channel.id), TABLE, &name);
     db.visit(Cf::Meta, &prefix, &prefix_end(&prefix), Direction::Forward, |key, _| {
-        // After the prefix come the length of the client number, the number, and the kind of the row. For the head, the key ends there.
+        // After the prefix come the length of the client number, the number, and the kind of the row. The key of a head row ends after the kind.
         let rest = key.get(prefix.len()..).unwrap_or_default().split_first_chunk::<2>();
         let named = rest.and_then(|(len, rest)| rest.split_at_checked(usize::from(u16::from_be_bytes(*len))));
         match named.and_then(|(number, rest)| Some((std::str::from_utf8(number).ok()?, rest))) {

@@ -11,7 +11,7 @@ use crate::channel::read::channel_type;
 use crate::error::Refusal;
 use crate::limits::CHANNEL_ID_BYTES_MAX;
 
-/// Table of counters. Tables of rows have the same number as in the protocol: 1..=15, and 0x22 for streams.
+/// Table of counters. The numbers of the row tables are those of `pb::Table`: 1..=15, and 0x22 for streams.
 pub(super) const TABLE_COUNTS: u8 = 0x30;
 /// Offset for the tables of lists: the table number of a list is this value plus the list's number in the protocol. The tables are 0x11..=0x14, and
 /// 0x27 for users of plugins.
@@ -58,8 +58,8 @@ pub fn table_of(listed: Listed) -> Option<pb::Table> {
     }
 }
 
-/// Returns the [`Listed`] to which the row with this key always belongs, and the bucket of the key. This is never [`Listed::Barred`], because a row
-/// belongs to it only while it has a ban or mute.
+/// Returns the [`Listed`] to which the row with this key always belongs, and the bucket of the key. The result is never [`Listed::Barred`], because a
+/// row belongs to that list only while it has a ban or mute.
 pub fn listed(key: &[u8]) -> Option<(Listed, Bucket)> {
     let (bucket, table, _) = meta_decode(key)?;
     let has = |listed: &Listed| *listed != Listed::Barred && table_of(*listed).is_some_and(|of| i32::from(of) == i32::from(table));
@@ -152,7 +152,7 @@ pub fn conversation(uid: &str, channel: &pb::ChannelRef) -> Result<Vec<u8>, Refu
     Ok(key)
 }
 
-/// Key of the row with the offers to a user.
+/// Key of the row with the offline commands that were offered to a user.
 ///
 /// # Errors
 /// The uid is empty or too long.

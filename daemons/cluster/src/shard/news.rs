@@ -1,5 +1,5 @@
-//! Finds the conversations of a user that have news (`docs/protocol/semantics.md` §7.2). Conversations and their channels are read together, so that
-//! an answer without news is a few bytes.
+//! Finds the conversations of a user that have *news*: new messages or commands (`docs/protocol/semantics.md` §7.2). The conversations are compared
+//! with their channels in this daemon, so if there is no news, the answer is only a few bytes.
 
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Kinds;

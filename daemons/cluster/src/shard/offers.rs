@@ -15,7 +15,8 @@ const VERSION: u8 = 1;
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Offers {
     offers: Vec<pb::Offer>,
-    /// Sequence number of the last acknowledgement that matched an offer. If it is repeated, it must not match the next offer. 0: none.
+    /// Sequence number of the last acknowledgement that matched an offer. It is stored so that a repeated acknowledgement does not consume the next
+    /// offer. 0: none.
     acknowledged: u32,
 }
 
@@ -45,7 +46,7 @@ impl Offers {
         self.offers.is_empty() && self.acknowledged == 0
     }
 
-    /// Adds an offer. A repeated one, for a second device or after a lost answer, is stored once.
+    /// Adds an offer. An identical offer is stored only once. Offers repeat when a second device asks, or when an answer was lost.
     pub fn add(&mut self, mut offer: pb::Offer) {
         // The uid is already in the key.
         offer.uid.clear();
@@ -119,9 +120,9 @@ mod tests {
         assert_eq!(taken(&mut offers, 5), [9, 5], "by its last sequence");
         assert!(offers.ignores(5) && !offers.ignores(77));
         assert_eq!(taken(&mut offers, 5), [0_u32; 0], "a repeated acknowledgement does not take the next offer");
-        assert_eq!(taken(&mut offers, 77), [12], "an unknown one takes the oldest that is left");
+        assert_eq!(taken(&mut offers, 77), [12], "an unknown sequence acknowledges the oldest remaining offer");
         let mut offers = again;
-        assert_eq!(taken(&mut offers, 9), [9, 3], "by its largest sequence: what both of them held");
+        assert_eq!(taken(&mut offers, 9), [9, 3], "two offers match by their largest sequence: only their common part");
         assert_eq!(taken(&mut offers, 12), [12]);
     }
 

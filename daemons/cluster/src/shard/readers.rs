@@ -23,7 +23,7 @@ use crate::channel::rows::{ChanRow, decode_seq, seq_u32};
 use crate::error::Refusal;
 use crate::limits::{COUNTED_MESSAGES_MAX, POSITIONS_CHANNELS_MAX, POSITIONS_KEPT, POSITIONS_KEPT_FACTOR, POSITIONS_MEMBERS_MAX, ROWS_MAX};
 
-/// Member of a channel. To save memory, it has only the hash of the uid: the members of many large groups are cached.
+/// Member of a channel. Only the hash of the uid is stored, because the cache may hold the members of many large groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Member {
     /// [`hash_uid`] of the uid.
@@ -120,7 +120,7 @@ fn members(db: &DataDb, channel: &pb::ChannelRef, bucket: Bucket, log: &ChanRow)
     };
     let named: Vec<_> = named.into_iter().map(|uid| pb::Member { uid: uid.to_owned(), ..pb::Member::default() }).collect();
     add(db, channel, &named, &mut members)?;
-    // A visitor may also be in the member list. Of two entries the first is kept, which is the one without a time.
+    // A visitor may also be in the member list. Of such duplicates, keep the entry with `added_s == 0`, which sorts first.
     members.sort_unstable_by_key(|member| (member.uid, member.added_s));
     members.dedup_by_key(|member| member.uid);
     add_written(db, bucket, log, &mut members)?;
@@ -131,7 +131,7 @@ fn members(db: &DataDb, channel: &pb::ChannelRef, bucket: Bucket, log: &ChanRow)
 fn add(db: &DataDb, channel: &pb::ChannelRef, listed: &[pb::Member], members: &mut Vec<Member>) -> Result<(), Refusal> {
     let asked = listed.iter().map(|member| Ok((keys::conversation(&member.uid, channel)?, member)));
     let mut asked = asked.collect::<Result<Vec<_>, Refusal>>()?;
-    // Reads in the order of the database take a quarter less time.
+    // Reading the keys in sorted order takes 25% less time.
     asked.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
     let keys: Vec<&[u8]> = asked.iter().map(|(key, _)| &key[..]).collect();
     for ((_, member), row) in asked.iter().zip(db.multi_get(Cf::Meta, &keys)?) {

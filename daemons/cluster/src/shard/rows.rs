@@ -60,7 +60,7 @@ mod tests {
             hex(&place.count()),
         ];
         let mut golden: Vec<&str> = include_str!("../../testdata/rows/v1/shard.hex").lines().collect();
-        // The second and the last row are of locks, which no release has used.
+        // The second and the last row belong to locks, which no release has used.
         golden.pop();
         golden.remove(1);
         assert_eq!(rows.iter().map(String::as_str).collect::<Vec<_>>(), golden);

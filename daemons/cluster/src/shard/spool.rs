@@ -72,7 +72,7 @@ fn replace(overlay: &mut Overlay, db: &DataDb, place: &pb::SpoolKey, value: Opti
     Ok(())
 }
 
-/// Removes every line whose oldest row has this time or a later one. Unit: ms since 1970.
+/// Removes every line whose oldest row is not older than `since_ms`. Unit: ms since 1970.
 pub(crate) fn remove_young(db: &DataDb, batch: &mut Batch, since_ms: u64) -> Result<(), StoreError> {
     for bucket in Bucket::all() {
         let (table, mut young) = (meta(bucket, TABLE, &[]), Vec::new());
@@ -86,7 +86,7 @@ pub(crate) fn remove_young(db: &DataDb, batch: &mut Batch, since_ms: u64) -> Res
         })?;
         for line in young {
             batch.delete_range(Cf::Meta, &line, prefix_end(&line));
-            // The name comes after its length.
+            // Skip the length byte that precedes the name.
             let name = line.get(table.len() + 1..).and_then(|name| std::str::from_utf8(name).ok());
             name.into_iter().for_each(|name| batch.delete(Cf::Meta, counter(name)));
         }

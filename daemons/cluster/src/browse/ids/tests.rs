@@ -41,7 +41,7 @@ fn with_log(ids: &[i64], test: impl FnOnce(Log<'_>)) {
     test(Log { db: &db, bucket: Bucket::of("g"), row });
 }
 
-/// Sequence numbers of these ids. Checks that single requests and one request for all have the same result.
+/// Checks that `ids` are found at the sequence numbers `wanted`, both in one request and in a separate request for each id.
 fn check(log: &Log<'_>, ids: &[i64], wanted: &[Option<u64>]) {
     let all = log.by_ids(ids, COMPARED_MAX).unwrap();
     assert_eq!(ids.iter().map(|id| all.found.get(id).copied()).collect::<Vec<_>>(), wanted, "all at once");
@@ -53,7 +53,7 @@ fn check(log: &Log<'_>, ids: &[i64], wanted: &[Option<u64>]) {
 
 #[test]
 fn the_clock_does_not_matter() {
-    // The ids are years ahead of the stored times, and from one message on by one year more.
+    // The ids are years ahead of the stored times. From message 701 on, they are one more year ahead.
     let year = 365 * 24 * 3600 * S;
     let ids: Vec<i64> = (1..=2_000).map(|n| 20 * year + n * S + if n > 700 { year } else { 0 }).collect();
     with_log(&ids, |log| {
@@ -66,7 +66,7 @@ fn the_clock_does_not_matter() {
 
 #[test]
 fn messages_that_were_on_their_way_together_are_found() {
-    // Two processes take turns. The ids of the second one have waited for 9 s. One message was in flight for most of an hour.
+    // Two processes take turns. The second one uses ids that are 9 s old. One message was in flight for most of an hour.
     let mut ids: Vec<i64> = (1..=3_000).map(|n| if n % 2 == 0 { (9_999 + n) * S } else { (9_990 + n) * S + 1 }).collect();
     ids[2_500] = ids[10] + 7;
     let wanted: Vec<Option<u64>> = (1..=3_000).map(Some).collect();

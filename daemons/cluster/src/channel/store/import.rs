@@ -103,7 +103,7 @@ impl Store<'_> {
         self.put_sender(bucket, row, message.from_uid);
     }
 
-    /// Skips all sequence numbers before `next`. They are never used.
+    /// Skips the sequence numbers between the channel's last one and `next`. They are never used.
     pub(super) fn skip(&mut self, bucket: Bucket, row: &mut ChanRow, next: u64) {
         let (last, count) = (next - 1, next - 1 - row.last_seq);
         if count > 0 {

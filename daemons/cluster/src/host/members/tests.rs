@@ -90,12 +90,12 @@ fn a_crash_keeps_the_share_and_the_next_life_counts_on() {
     members.gone(NOW, seats[3]);
     assert_eq!(state(&members, "worker.channel@0"), pb::State::Exited);
     assert_eq!((members.table().pools, members.epoch()), (before.pools, before.epoch));
-    assert!(!members.said(seats[3], true, false), "the seat is not its any more");
+    assert!(!members.said(seats[3], true, false), "the process has lost its seat");
     let next = members.join(NOW, &report("worker.channel@0", 99)).unwrap();
     assert_eq!((seats[3].generation, next.generation), (1, 2));
     assert_eq!(state(&members, "worker.channel@0"), pb::State::Starting, "activated at once, the node is admitted");
     members.gone(NOW, seats[3]);
-    assert_eq!(state(&members, "worker.channel@0"), pb::State::Starting, "a fact of an older life changes nothing");
+    assert_eq!(state(&members, "worker.channel@0"), pb::State::Starting, "the end of an earlier process changes nothing");
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn a_further_slot_takes_its_share_in_three_steps_once_it_is_ready() {
     members.meet("gateway@0");
     assert_eq!(members.pool(), (vec![0], vec![0, 3], false));
     members.met(NOW, "gateway@0".parse().unwrap(), 99, 6);
-    assert_eq!(members.pool(), (vec![0], vec![0, 3], false), "another life said so");
+    assert_eq!(members.pool(), (vec![0], vec![0, 3], false), "a confirmation from another incarnation is ignored");
     members.meet("");
     assert_eq!((members.pool(), members.epoch()), ((vec![0], vec![0, 3], true), 7));
     members.meet("");
@@ -183,7 +183,7 @@ fn who_leaves_does_not_wait_where_nobody_can_take_over() {
     let further = members.join(NOW, &report("worker.channel@1", 50)).unwrap();
     members.said(further, true, false);
     members.leaves(further);
-    assert_eq!(state(&members, "worker.channel@1"), pb::State::Draining, "nothing was its yet");
+    assert_eq!(state(&members, "worker.channel@1"), pb::State::Draining, "it owned no buckets yet");
 
     let (mut members, seats) = full();
     let further = members.further(1, 50);
@@ -195,7 +195,7 @@ fn who_leaves_does_not_wait_where_nobody_can_take_over() {
     assert_eq!((members.pool().1, state(&members, "worker.channel@1")), (vec![], pb::State::Unspecified));
     let back = members.join(NOW, &report("worker.channel@0", 60)).unwrap();
     members.said(back, true, false);
-    assert_eq!(members.pool(), (vec![0, 1], vec![0], false), "its end is the release");
+    assert_eq!(members.pool(), (vec![0, 1], vec![0], false), "its exit counts as the release of its buckets");
     moved(&mut members);
     assert_eq!(members.pool().0, [0]);
 }
@@ -213,8 +213,8 @@ fn a_crash_moves_nothing_and_who_stays_away_is_buried() {
     assert_eq!((back.generation, members.epoch()), (2, epoch));
     members.gone(NOW, back);
     members.tick(NOW + ABSENT);
-    assert_eq!(members.pool(), (vec![0, 3], vec![0], false), "systemd gave it up");
-    assert_eq!(state(&members, "worker.channel@3"), pb::State::Unspecified, "a row would say that it comes back");
+    assert_eq!(members.pool(), (vec![0, 3], vec![0], false), "systemd did not restart it");
+    assert_eq!(state(&members, "worker.channel@3"), pb::State::Unspecified, "a row would mean that the worker will return");
     moved(&mut members);
     assert_eq!(members.pool().0, [0]);
 }
@@ -254,7 +254,7 @@ fn a_new_host_calls_a_move_off_and_begins_again_when_all_are_back() {
         let report = pb::JoinReport { serving: true, generation: row.generation, ..report(&row.name, row.incarnation) };
         members.join(Duration::ZERO, &report).unwrap();
     }
-    assert_eq!(members.pool().1, [] as [u32; 0], "not before everybody has heard that it was called off");
+    assert_eq!(members.pool().1, [] as [u32; 0], "no new move before all daemons know that the old one was cancelled");
     members.meet("");
     assert_eq!((members.pool(), members.epoch()), ((vec![0], vec![0, 1], false), 10));
     moved(&mut members);
@@ -277,9 +277,9 @@ fn a_new_host_begins_with_the_members_of_the_old_one() {
     assert_eq!(state(&members, "worker.user@0"), pb::State::Exited, "it did not come back");
     assert!(!members.table().pools.iter().any(|p| p.daemon == "worker.channel" && p.slots.contains(&1)));
     assert!(!members.alone(|_| true));
-    assert!(members.alone(|_| false), "all have ended, and were not heard of yet");
+    assert!(members.alone(|_| false), "all have ended, but this was not reported yet");
     let newer = members.join(REJOIN, &report("worker.user@0", 200)).unwrap();
-    assert_eq!(newer.generation, 2, "above the life that an earlier host knew");
+    assert_eq!(newer.generation, 2, "the generation continues from the earlier host");
 }
 
 #[test]

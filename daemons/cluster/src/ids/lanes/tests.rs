@@ -122,7 +122,7 @@ fn ids_go_on_above_those_of_a_clock_that_was_ahead() {
     lanes = reopened(&lanes);
     let lease = lanes.lease(wish(2, 1), NOW);
     assert!((year..year + 8_000).contains(&time_ms(lease.first)));
-    // The ids of a busy process also move the others forward.
+    // The ids of a busy process also advance the start time of the other leases.
     let last = first_id(year + 7_000, NODE, 1);
     lanes.lease(Wish { last, ..wish(2, 1) }, NOW + 5_000);
     assert_eq!(time_ms(lanes.lease(wish(3, 0), NOW + 5_000).first), year + 7_000);

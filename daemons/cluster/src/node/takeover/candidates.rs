@@ -11,7 +11,7 @@ use crate::peer::Seen;
 /// Groups in which a node stands for election.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stand {
-    /// In none: the leader is alive, or other candidates stand first.
+    /// In no group: this node is not a candidate, or other candidates come first.
     No,
     /// In groups that have had no leader for a while.
     Orphans,
@@ -24,7 +24,7 @@ pub(super) fn patience(lease: Duration, back: Duration) -> Duration {
     (lease * 8 / 5).max(back)
 }
 
-/// Whether a node is lost. `up`: uptime of this process, for nodes not heard yet.
+/// Whether a node is lost. A node that has never sent a message counts as silent for `up`, the uptime of this process.
 pub(super) fn is_lost(seen: &Seen, lease: Duration, up: Duration) -> bool {
     let back = seen.said.as_ref().map_or(0, |said| said.back_within_ms);
     seen.silent.unwrap_or(up) > patience(lease, Duration::from_millis(back))
@@ -48,7 +48,7 @@ pub(super) struct Unfit {
     pub(super) is_to_rest: bool,
 }
 
-/// Candidates to serve next, the best first. Unfit nodes come last, but may serve if no other can. `lives`: whether a node is heard.
+/// Candidates to serve next, the best first. Unfit nodes come last, but may serve if no other can. `lives`: whether a node is reachable.
 pub(super) fn successors(members: &Members, lives: impl Fn(NodeId) -> bool, unfit: impl Fn(NodeId) -> Unfit) -> Vec<NodeId> {
     let others = members.voters().into_iter().filter(|id| Some(*id) != members.home() && lives(*id));
     let mut successors: Vec<NodeId> = others.collect();
@@ -85,7 +85,7 @@ mod tests {
         let lost = |seen: &Seen| is_lost(seen, LEASE, Duration::from_secs(1));
         assert!(!lost(&seen(1_900, 0)) && lost(&seen(2_100, 0)));
         assert!(!lost(&seen(14_000, 15_000)) && lost(&seen(15_001, 15_000)));
-        assert!(!lost(&Seen::default()), "it may be starting, as this one");
+        assert!(!lost(&Seen::default()), "the node may still be starting, like this one");
         assert!(is_lost(&Seen::default(), LEASE, Duration::from_secs(3)));
     }
 
@@ -116,7 +116,7 @@ mod tests {
         );
         assert!(members.apply(Change::Serve { node: three, turn: 1, handed: false }));
         assert_eq!(successors(&members, |_| true, fit), [one, two]);
-        assert_eq!(successors(&Members::sample(2), |_| true, fit), [], "of two nodes the other one has no vote");
+        assert_eq!(successors(&Members::sample(2), |_| true, fit), [], "in a cluster of two, the second node has no vote");
     }
 
     #[test]

@@ -9,8 +9,8 @@ use crate::node::members::{Change, Member, Members};
 use crate::node::takeover::loss;
 use crate::peer::Seen;
 
-/// Change that makes the clients of a node reconnect, because its network is too slow. `None`: node `us` does not serve, or they had to reconnect
-/// recently.
+/// Change that makes the clients of a node reconnect, because its network is too slow. `None`: node `us` does not serve, or these clients were
+/// already made to reconnect recently. `last`: time since that happened.
 pub(super) fn too_thin(members: &Members, us: NodeId, member: &Member, seen: &Seen, last: Option<Duration>) -> Option<Change> {
     let may = members.home() == Some(us) && member.id != us && last.is_none_or(|last| last > THIN_AGAIN);
     may.then(|| loss(member, seen)).flatten()
@@ -23,7 +23,7 @@ fn too_few(votes: &[Vec<NodeId>], stays: impl Fn(NodeId) -> bool) -> Option<&[No
     known.find(|voters| voters.iter().filter(|id| stays(**id)).count() <= voters.len() / 2).map(Vec::as_slice)
 }
 
-/// Explains why nothing can be changed now. `here`: whether a node is heard.
+/// Explains why nothing can be changed now. `here`: whether a node is reachable.
 pub(super) fn stands_still(votes: &[Vec<NodeId>], here: impl Fn(NodeId) -> bool) -> Option<String> {
     let voters = too_few(votes, &here)?;
     let away: Vec<String> = voters.iter().filter(|id| !here(**id)).map(NodeId::to_string).collect();
@@ -36,7 +36,7 @@ pub(super) fn stands_still(votes: &[Vec<NodeId>], here: impl Fn(NodeId) -> bool)
 }
 
 /// Explains why a node cannot be removed now: without it, a group would have no majority. Voters that were removed but are still in a group do not
-/// count. `here`: whether a node is heard.
+/// count. `here`: whether a node is reachable.
 pub(super) fn is_needed(members: &Members, id: NodeId, votes: &[Vec<NodeId>], here: impl Fn(NodeId) -> bool) -> Option<String> {
     let stays = |other: NodeId| other != id && members.get(other).is_some() && here(other);
     let voters = too_few(votes, stays)?;
@@ -47,12 +47,12 @@ pub(super) fn is_needed(members: &Members, id: NodeId, votes: &[Vec<NodeId>], he
              remove {away}`"
         ),
         None => {
-            format!("the others do not do without node {id} yet, because they still part with the one before: try again in some seconds")
+            format!("node {id} is still needed, because the previous node is still being removed: try again in some seconds")
         }
     })
 }
 
-/// Explains why no other node can serve now. `here`: whether a node is heard.
+/// Explains why no other node can serve now. `here`: whether a node is reachable.
 pub(super) fn no_other_serves(members: &Members, here: impl Fn(NodeId) -> bool) -> Option<String> {
     let mut why = Vec::new();
     for other in members.voters().into_iter().filter(|id| Some(*id) != members.home()).filter_map(|id| members.get(id)) {
@@ -66,7 +66,7 @@ pub(super) fn no_other_serves(members: &Members, here: impl Fn(NodeId) -> bool) 
     Some(if why.is_empty() { "it takes three nodes with whole copies".to_owned() } else { why.join("; ") })
 }
 
-/// First member that is not heard, so that its program version is unknown.
+/// First member that is not reachable. The program version of such a member is unknown.
 pub(super) fn away(members: &Members, seen: impl Fn(NodeId) -> Seen) -> Option<&Member> {
     members.list().iter().find(|member| seen(member.id).silent.is_none_or(|silent| silent > AWAY_AFTER))
 }
@@ -93,7 +93,7 @@ mod tests {
             [const { None }; 3]
         );
         assert_eq!(ask(&members, one, two, 0, None), lose(1));
-        assert!(members.apply(lose(1).unwrap()) && !members.apply(lose(1).unwrap()), "another one has asked, too");
+        assert!(members.apply(lose(1).unwrap()) && !members.apply(lose(1).unwrap()), "a repeated change is ignored");
         assert_eq!(ask(&members, one, two, 0, None), None, "its new clients are not there yet");
         assert_eq!([59, 61].map(|last| ask(&members, one, two, 1, Some(last))), [None, lose(2)]);
     }

@@ -10,7 +10,8 @@ use crate::node::members::Member;
 use crate::peer::Seen;
 use crate::peer::processes::is_gateway;
 
-/// Part of our state that a node has already copied. At most 99, because only the node itself can report that it is complete. Unit: percent.
+/// Share of this node's data that another node has already copied. At most 99, because the sizes cannot show that the copy is complete. Unit:
+/// percent.
 fn part(theirs: &State, ours: &State) -> u64 {
     (theirs.state_bytes.saturating_mul(100) / ours.state_bytes.max(1)).min(99)
 }
@@ -40,7 +41,7 @@ pub(super) fn leads_to(member: &Member, said: impl Fn(NodeId) -> Option<State>, 
     Some(format!("tells clients the address of node {}: each node names its own in `external`", other.id))
 }
 
-/// Whether the node that serves delivers to the gateways of other nodes, but not to those of node `id`.
+/// Whether the serving node delivers to other gateways, but not to the gateway of node `id`.
 pub(super) fn gets_nothing(id: NodeId, seen: &Seen, home: &Seen) -> bool {
     let Some(known) = home.said.as_ref().map(|said| &said.gateways).filter(|known| !known.is_empty()) else { return false };
     let rows = seen.said.iter().filter_map(|said| said.table.as_ref()).flat_map(|table| &table.instances);
@@ -56,7 +57,7 @@ pub(super) fn state(member: &Member, unasked: usize, (seen, mut waits_for): (&Se
     let used: Vec<(usize, u64)> = ours.applied.iter().copied().enumerate().filter(|(_, last)| *last > 0).collect();
     let missing = used.iter().filter(|(group, _)| applied(*group) == 0).count();
     let behind = used.iter().map(|(group, last)| last.saturating_sub(applied(*group))).sum();
-    // Until the node is complete, it cannot replace the one that serves.
+    // Until the node is complete, it cannot replace the serving node.
     let whole = member.whole && unasked == 0 && said.groups_lacking == 0;
     if !whole && waits_for.is_empty() {
         waits_for.push(if member.whole { "gets its votes".to_owned() } else { format!("gets its copies: {} %", part(&said, ours)) });
@@ -156,7 +157,7 @@ mod tests {
         };
         let lacks = |life, known: &[(u32, u64)]| gets_nothing(NodeId(2), &gateway(life, RowState::Ready), &home(known));
         assert!(!lacks(7, &[(2, 7), (3, 9)]) && lacks(8, &[(2, 7), (3, 9)]) && lacks(7, &[(3, 9)]));
-        assert!(!lacks(7, &[]), "an older program does not say it");
+        assert!(!lacks(7, &[]), "an older program does not report its gateways");
         assert!(!gets_nothing(NodeId(2), &gateway(8, RowState::Starting), &home(&[(2, 7)])), "it takes no clients yet");
     }
 }

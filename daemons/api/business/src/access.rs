@@ -23,7 +23,7 @@ use crate::text::{same, unix_ms};
 /// Device flags of apps, browsers and PCs: a user may have a token for each.
 const DEVICE_FLAGS: std::ops::Range<u8> = 0..3;
 
-/// Channel, without the messages that one of its readers has deleted.
+/// A channel as one reader sees it: without the messages that this reader has deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct View {
     pub channel: ChannelKey,
@@ -36,7 +36,7 @@ pub(crate) fn unavailable(text: &'static str) -> impl Fn(NodeError) -> ApiError 
     move |err| ApiError::Coded(Code::Unavailable, internal(text, &err).to_string().into())
 }
 
-/// Checks that the token is one of this user, stored or signed with one of the `keys`, and that the user is not banned.
+/// Checks that the token belongs to this user, and that the user is not banned. The token is either stored, or signed with one of the `keys`.
 ///
 /// # Errors
 /// [`Code::Unauthorized`], [`Code::Banned`] or [`Code::Unavailable`].
@@ -101,8 +101,8 @@ pub async fn readable(node: &dyn Node, uid: &str, mut found: Vec<Conversation>) 
     Ok(found)
 }
 
-/// Returns for each channel whether the user receives from it. `heeds_deny`: users on the deny list of a channel count as not receiving. Set it for
-/// messages, but not for commands, which these users still receive.
+/// Returns for each channel whether the user is one of its receivers. With `heeds_deny`, users on the deny list are not receivers. Set it for
+/// messages, but not for commands, because denied users still receive commands.
 pub(crate) async fn receives(node: &dyn Node, uid: &str, channels: &[ChannelKey], heeds_deny: bool) -> Result<Vec<bool>, NodeError> {
     let contains = |channel: &ChannelKey, list: pb::List| {
         let list = Some(pb::ListKey { list: list.into(), channel: Some(reference(channel)) });
@@ -269,12 +269,12 @@ mod tests {
     async fn who_gets_the_messages_of_a_channel_may_read_it() {
         let world = World::default();
         let may = async |uid: &str, id: &str, kind: u8| code(view(&world, uid, id, kind).await).is_none();
-        // People and agents: the parts of the pair, whatever the lists say.
+        // Personal and agent channels: the two users in the id may read, regardless of the lists.
         let pair = view(&world, "ann", "ben", 1).await.unwrap().channel;
         assert_eq!(pair, view(&world, "ben", "ann", 1).await.unwrap().channel);
         assert!(!may("eve", &pair.id, 1).await && !may("ann", &pair.id, 1).await && !may("ann", "ben____cmd", 1).await);
         list(&world, pb::List::Deny, &ChannelKey::new("ben", ChannelType::PERSON), ("ann", true)).await;
-        assert!(may("ann", "ben", 1).await, "who is blocked still has the old messages");
+        assert!(may("ann", "ben", 1).await, "a blocked user still reads the old messages");
         assert_eq!(&*view(&world, "ann", "bot", 11).await.unwrap().channel.id, "ann@bot");
         assert!(may("ann", "ann@bot", 11).await && may("bot", "ann@bot", 11).await && !may("eve", "ann@bot", 11).await);
         for kind in (2..=12).filter(|kind| *kind != 11) {

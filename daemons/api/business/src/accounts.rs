@@ -36,7 +36,7 @@ async fn change(
 
 /// `POST /user/systemuids_{add_to,remove_from}_cache`: every channel worker reads the stored list again.
 ///
-/// COMPAT: nodes of the original use this route to tell each other about changes. Here the stored list is the only source. The users in the
+/// COMPAT: nodes of the original server use this route to notify each other of changes. This server uses only the stored list. The users in the
 /// request are ignored, because the caller has stored them before.
 pub async fn reload(node: &dyn Node, _: SystemUids) -> Result<Status, ApiError> {
     node.reload_system_uids().await.map_err(|err| internal("添加系统账号到缓存失败！", &err))?;

@@ -1,4 +1,5 @@
-//! Actions of operators and backends: a kind with values. The pages have a sentence for each (`daemons/api/manager/src/pages/sentences.rs`).
+//! Actions of operators and backends, as the audit log (the *ledger*) records them. Each has a kind and values. The manager's pages show each action
+//! as a sentence (`daemons/api/manager/src/pages/sentences.rs`).
 //!
 //! Actions are stored in files (`ledger.rs`), so never rename a kind or a value, and give each new value a default.
 
@@ -10,7 +11,7 @@ pub const NAMES_MAX: usize = 20;
 /// Defines the actions with their values.
 macro_rules! actions {
     ($($kind:ident { $($value:ident: $type:ty),* },)+) => {
-        /// An action that was done.
+        /// An action of an operator or a backend.
         #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(tag = "kind", rename_all = "snake_case")]
         pub enum Action {
@@ -91,7 +92,7 @@ actions! {
     Request { path: Text, with: With },
 }
 
-/// Defines values that are a name.
+/// Defines wrapper types around a string.
 macro_rules! named {
     ($($(#[$doc:meta])* $name:ident;)+) => {$(
         $(#[$doc])*
@@ -113,11 +114,11 @@ named! {
     User;
     /// Id of a message. It is only used to find the message, so pages do not show it.
     Id;
-    /// Number of a plugin.
+    /// Id of a plugin (`plugin_no`).
     Plugin;
     /// Name of a webhook endpoint.
     Webhook;
-    /// Processes or pools, with commas between them. Empty: all of them.
+    /// Processes or pools, separated by commas. Empty: all of them.
     Process;
     /// Rights of an operator, as in the configuration.
     Access;
@@ -127,7 +128,7 @@ named! {
     List;
 }
 
-/// Several users. Only the first ones are named.
+/// Several users. Only the first [`NAMES_MAX`] are stored by name, and `more` counts the rest.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Users {
@@ -142,7 +143,7 @@ impl Users {
     }
 }
 
-/// A channel. One of type 1 is a pair, or a single user.
+/// A channel. For type 1, `id` is the id of a personal chat, or a single uid.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Channel {
@@ -154,7 +155,7 @@ pub struct Channel {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Device(pub i64);
 
-/// Length and reason of a ban or mute.
+/// Duration and reason of a ban or mute.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Term {

@@ -1,5 +1,5 @@
-//! Bans and mutes of users, and bans of channels. A ban prevents logins, a mute prevents sending. Those with an end expire without a timer,
-//! because every reader compares the end with the clock.
+//! Bans and mutes of users, and bans of channels. The code calls all of them *bars*. A ban prevents logins, a mute prevents sending. A bar with an
+//! end time needs no timer, because every reader compares the end time with the clock.
 
 use futures_util::future::try_join_all;
 use prost::Message as _;
@@ -28,7 +28,7 @@ const ENTRIES: u32 = 200;
 const TURNS: usize = 64;
 static CHANGING: [Mutex<()>; TURNS] = [const { Mutex::const_new(()) }; TURNS];
 
-/// Locks the row of a user from the read to the write. Ban and mute share a row, so parallel changes would overwrite each other.
+/// Locks the row of a user for a read-modify-write. Ban and mute share a row, so parallel changes would overwrite each other.
 pub async fn turn(uid: &str) -> MutexGuard<'static, ()> {
     CHANGING[usize::from(Bucket::of(uid).index()) % TURNS].lock().await
 }
@@ -73,7 +73,7 @@ pub async fn end(node: &dyn Node, kind: Kind, uid: &str) -> Result<Status, ApiEr
     Ok(Status::OK)
 }
 
-/// Checks that a request can name a user by this uid.
+/// Checks that a uid in a request is valid.
 pub fn check_uid(uid: &str) -> Result<(), ApiError> {
     match uid {
         _ if uid.trim().is_empty() => Err(ApiError::text("uid不能为空！")),
@@ -86,7 +86,7 @@ pub fn check_uid(uid: &str) -> Result<(), ApiError> {
 /// Creates a ban or mute that starts now. Without `seconds` it has no end.
 ///
 /// # Errors
-/// A text for users about the invalid value.
+/// A message for the caller that says which value is invalid.
 pub fn bar(seconds: Option<u64>, reason: &str, by: &str, now_ms: i64) -> Result<pb::Bar, String> {
     let until_ms = match seconds {
         None => 0,

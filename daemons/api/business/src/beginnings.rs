@@ -1,8 +1,8 @@
 //! Start of the readable history for a uid that is used again. After a person is erased, other users keep the messages that they wrote to this
 //! person. A new user with the same uid must not read them.
 //!
-//! Each log whose id contains the uid has a row with the newest sequence at the end of the erasure. One more row for each uid marks that such
-//! rows exist, so that listing conversations costs all other users a single query.
+//! For each channel log whose id contains the uid, a row stores the last sequence at the time of the erasure. A marker row for the uid shows that
+//! such rows exist. Users without a marker therefore need only one extra query when they list their conversations.
 
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
@@ -13,7 +13,7 @@ use crate::conversations::answers;
 use crate::limits::QUERIES_PAGE;
 use crate::node::{Node, NodeError};
 
-/// Flag in the `sub` number of a log's row, beside the type of the channel. No other row of this table has it.
+/// Flag in the `sub` number of a log's row. The number also contains the channel type. No other row of this table has this flag.
 const OF_LOG: u32 = 1 << 31;
 /// `sub` number of the row which marks that the uid has rows for logs.
 const OF_NAME: u32 = 1 << 30;
@@ -106,7 +106,8 @@ mod tests {
         messages.iter().map(|message| message.message_seq).collect()
     }
 
-    /// Sequences that a user reads in the chat with `peer`: history from both ends, the newest message, the list, the chat by its name and by its id.
+    /// Reads the chat with `peer` in six ways, and returns the sequences of each: newest page, oldest page, last message, conversation list,
+    /// conversation by the peer's uid, and conversation by its internal id.
     async fn read(world: &World, uid: &str, peer: &str) -> [Vec<u64>; 6] {
         let turns = Turns::new(wk_telemetry::Metrics::new().counter("wk_test_cut_total", "For a test."));
         let page = async |start_message_seq, pull_mode| {

@@ -32,7 +32,7 @@ fn refuse(code: Code, text: impl Into<Cow<'static, str>>) -> ApiError {
     ApiError::Coded(code, text.into())
 }
 
-/// A user who may edit only own messages.
+/// A user who may edit only their own messages.
 #[derive(Debug, Clone, Copy)]
 pub struct Author<'a> {
     pub uid: &'a str,
@@ -157,7 +157,7 @@ pub async fn list(node: &dyn Node, request: MessageUpdates) -> Result<UpdatedMes
 /// # Errors
 /// [`ApiError`].
 pub async fn list_view(node: &dyn Node, request: MessageUpdates, View { channel, deleted }: &View) -> Result<UpdatedMessages, ApiError> {
-    // A client that knows another epoch may have texts that the restored backup does not have.
+    // The epoch changes when a backup is restored. A client with another epoch may have edits that the restored backup lacks.
     let epoch = node.content_epoch();
     let asked = request.update_cursor;
     let failed = unavailable(NOT_READ);

@@ -1,7 +1,8 @@
 //! Channels: their rows, members, deny lists and allow lists.
 //!
-//! Data of (uid, type 1) is owned by the user worker of the uid. Data of other channels is owned by the channel worker of the channel. The owner
-//! also updates the conversations that a change affects. [`parts`] writes long lists, [`members`] reads them.
+//! The data of a user is stored as a channel of type 1 whose id is the uid. It is owned by the user worker of the uid. Data of other channels is
+//! owned by the channel worker of the channel. The owner also updates the conversations that a change affects. [`parts`] writes long lists,
+//! [`members`] reads them.
 
 mod members;
 mod parts;
@@ -398,7 +399,7 @@ pub async fn put_temporary(node: &dyn Node, request: TemporaryMembers) -> Result
     Ok(Status::OK)
 }
 
-/// Sets the members of a temporary channel (type 8). It carries a command to a list of users.
+/// Sets the members of a temporary channel (type 8). Such a channel delivers a command to a list of users.
 pub async fn set_temporary(node: &dyn Node, channel_id: &str, members: &[String]) -> Result<(), ApiError> {
     let target = Target::new(channel_id, ChannelType::TEMP.0)?;
     let first = vec![target.clear(pb::List::Subscribers)];

@@ -8,7 +8,7 @@ use axum::http::{Extensions, HeaderMap};
 use wk_config::Network;
 use wk_types::NodeId;
 
-/// Address of the client, for routes that need it. For a request that another node passed on, it is the client's address as that node sees it.
+/// Address of the client, for routes that need it. For a request that another node forwarded, it is the client's address as that node sees it.
 #[derive(Debug, Clone, Copy)]
 pub struct Peer(pub SocketAddr);
 
@@ -16,7 +16,7 @@ pub struct Peer(pub SocketAddr);
 #[derive(Debug, Clone, Copy)]
 pub struct Through(pub NodeId);
 
-/// Tells whether the client of a connection has authenticated, if the port requires it. Clones share it.
+/// Whether the client of a connection has passed the authentication of its port. Clones share the flag.
 #[derive(Debug, Clone, Default)]
 pub struct Trust(Arc<AtomicBool>);
 
@@ -33,7 +33,7 @@ pub fn trust(request: &Extensions) {
     }
 }
 
-/// Trusted proxies: those on this machine, and those of `proxyProtocol.trusted`. Headers of others are ignored.
+/// Trusted proxies: those on this machine, and those of `proxyProtocol.trusted`. Forwarding headers from other peers are ignored.
 #[derive(Debug, Clone, Default)]
 pub struct Proxies(Arc<[Network]>);
 

@@ -1,7 +1,8 @@
-//! Answers to managers and tools about the cluster (`docs/protocol/http.md` §11). They describe only the serving node, even if the cluster has more.
+//! Answers of the `/cluster` routes, for management tools (`docs/protocol/http.md` §11). They describe only the serving node, even if the cluster has
+//! more.
 //!
-//! A slot of the original is a bucket here. Many buckets share one replicated log, so they show the same term and log index. A channel has no log and
-//! no leader of its own.
+//! A *slot* of the original server is called a *bucket* here: one hash partition of all keys. Many buckets share one replicated log, so they show the
+//! same term and log index. A channel has no log and no leader of its own.
 
 pub mod channels;
 mod listed;

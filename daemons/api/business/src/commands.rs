@@ -1,4 +1,4 @@
-//! Commands that wait for their user (`docs/protocol/semantics.md` §9).
+//! Offline commands: command messages that are kept until their user fetches them (`docs/protocol/semantics.md` §9).
 //!
 //! There is no queue. The waiting commands are those above the user's position in the command logs of the user's channels. Each answer is stored as
 //! an *offer*. An acknowledgement moves the user's positions to those of one offer, so only commands that a device has received are acknowledged.

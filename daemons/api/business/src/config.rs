@@ -29,7 +29,8 @@ pub struct Config {
     pub wss_addr: String,
     /// `external.tlsAddr`, empty when off.
     pub tls_addr: String,
-    /// Set when one of the four addresses above is that of the machine, which may change. Then they are determined again for each client.
+    /// Set if one of the four addresses above uses the machine's IP address, which may change. The addresses are then computed again for each
+    /// request.
     pub on_machine: Option<Arc<wk_config::Config>>,
     /// `intranet.tcpAddr`.
     pub intranet_tcp_addr: String,
@@ -37,7 +38,7 @@ pub struct Config {
     pub webhook: Webhook,
     /// `datasource.addr`: the backend that lists the system accounts.
     pub datasource: Option<String>,
-    /// `datasource.pull`: the rows of channels that this backend has.
+    /// `datasource.pull`: the kinds of channel data that are fetched from this backend.
     pub pulls: Vec<wk_config::Pull>,
     /// `hooks.beforeSend`, without its secrets.
     pub before_send: wk_config::BeforeSend,
@@ -134,7 +135,7 @@ impl Config {
     /// Reads the settings of the api.
     ///
     /// # Errors
-    /// [`ConfigError`] when a configured webhook cannot be sent. A start without it would lose events silently.
+    /// [`ConfigError`] when the address of a webhook or of the datasource is invalid. Starting without a webhook would silently lose events.
     pub fn new(config: &wk_config::Config) -> Result<Self, ConfigError> {
         let machine = wk_config::machine_ip();
         let for_clients = config.for_clients(machine);
@@ -207,7 +208,7 @@ impl Config {
     }
 }
 
-/// Returns the folders of the data and the logs, without folders inside another one of them.
+/// Returns the data and log folders. A folder that lies inside another one of them is left out.
 fn written(config: &wk_config::Config) -> Vec<PathBuf> {
     [config.data_path(), config.raft_path(), config.logs_path()].into_iter().fold(Vec::new(), |mut kept, folder| {
         if !kept.iter().any(|other| folder.starts_with(other)) {

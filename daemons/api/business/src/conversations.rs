@@ -36,7 +36,7 @@ const CHANNEL_EMPTY: &str = "channel_id or channel_type cannot be empty";
 const UID_EMPTY: &str = "uid cannot be empty";
 const ID_LONG: &str = "频道ID过长！";
 
-/// A conversation and the head of its channel.
+/// A conversation and the *head* of its channel: the first and last sequence of the log, with their times.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ConversationEntry {
     pub channel: ChannelKey,
@@ -102,12 +102,14 @@ pub async fn rows(node: &dyn Node, turns: &Turns, uid: &str) -> Result<Vec<(Chan
     }
 }
 
-/// Asks for the conversations with news in one request, in key order. `None`: the cluster daemon cannot tell, so read all conversations.
+/// Reads the conversations that have new messages, in one request and in key order. `None`: the cluster daemon refused the request, so the caller has
+/// to read all conversations.
 pub async fn news(node: &dyn Node, request: pb::NewsRequest) -> Result<Option<Vec<pb::News>>, NodeError> {
     let size = |reply: &pb::NewsReply| reply.news.iter().filter_map(|news| news.recent.as_ref()).map(|recent| recent.records.len()).sum();
     match room::read(|| node.news(request.clone()), size).await {
         Ok(reply) => Ok(Some(reply.news)),
-        // Too many conversations, or a uid that is used again. UNTIL 0.4: a cluster daemon of an earlier release rejects every such request.
+        // The user has too many conversations, or has the uid of an erased user. UNTIL 0.4: a cluster daemon of an earlier release rejects every such
+        // request.
         Err(NodeError::Cluster(err)) if matches!(err.code(), pb::Code::TooLarge | pb::Code::Rejected) => Ok(None),
         Err(err) => Err(err),
     }
@@ -172,14 +174,14 @@ pub async fn channels(node: &dyn Node, turns: &Turns, user_max: usize, uid: &str
     Ok(lines.into_iter().take(user_max).map(channel).collect())
 }
 
-/// All conversations of a user that are for messages, in key order.
+/// All conversations of a user in key order, except those that are only for commands.
 async fn chats(node: &dyn Node, turns: &Turns, uid: &str) -> Result<Vec<(ChannelKey, pb::Conversation)>, NodeError> {
     let mut rows = rows(node, turns, uid).await?;
     rows.retain(|(_, row)| is_chat(row));
     Ok(rows)
 }
 
-/// All conversations of a user with messages, the newest first.
+/// All conversations of a user, newest first, except those that are only for commands.
 pub async fn newest_first(node: &dyn Node, turns: &Turns, uid: &str) -> Result<Vec<ConversationEntry>, NodeError> {
     let rows = chats(node, turns, uid).await?;
     ordered(node, uid, rows).await
@@ -224,8 +226,8 @@ pub async fn delete_own(node: &dyn Node, uid: &str, channel: &ChannelKey) -> Res
     Ok(Status::OK)
 }
 
-/// Like [`set_unread`], for a channel that the user may read. `seen`: as `read_to_msg_seq` there. Returns the number of unread messages if the read
-/// position has moved.
+/// Like [`set_unread`], for a channel that the user may read. `seen` has the meaning of `read_to_msg_seq`. Returns the number of unread messages if
+/// the read position has moved.
 pub async fn read_own(
     node: &dyn Node,
     uid: &str,
@@ -240,8 +242,8 @@ pub async fn read_own(
 }
 
 /// Whether a change by the user may create the conversation. In a personal chat it may, because the conversation may not be stored yet. In other
-/// channels, users get the conversation when they become members. There a change must not create it, because the user may be leaving the channel at
-/// this moment.
+/// channels, users get the conversation when they become members. In these channels a change must not create it, because the user may be leaving the
+/// channel at this moment.
 fn how_own(channel: &ChannelKey) -> pb::How {
     if channel.kind == ChannelType::PERSON { pb::How::Change } else { pb::How::IfPresent }
 }
@@ -270,7 +272,7 @@ async fn read_up_to(
     Ok(has_moved.then_some(read))
 }
 
-/// Reads the head of a channel and the user's conversation. The head also has the sequence at which the `newest` last messages begin. A command log
+/// Reads the head of a channel and the user's conversation. The head also has the first sequence of the last `newest` messages. A command log
 /// appears empty: commands cannot be marked as read or deleted here.
 async fn stand(node: &dyn Node, uid: &str, channel: &ChannelKey, newest: u32) -> Result<(pb::Head, Option<pb::Conversation>), NodeError> {
     if channel.is_cmd() {
@@ -298,7 +300,7 @@ pub async fn answers(node: &dyn Node, queries: Vec<pb::Query>) -> Result<Vec<pb:
 }
 
 async fn change(node: &dyn Node, uid: &str, channel: &ChannelKey, change: pb::ConversationChange) -> Result<(), ApiError> {
-    // A user on the deny list still has the conversation for commands. It must not become one for messages again.
+    // A user on the deny list still has the conversation for commands. This change must not enable it for ordinary messages again.
     let kinds = if change.how() == pb::How::IfPresent { pb::Kinds::Unspecified } else { pb::Kinds::Chat }.into();
     let change = pb::ConversationChange { uid: uid.to_owned(), channel: Some(reference(channel)), kinds, ..change };
     let command = pb::Command { routing_id: uid.to_owned(), change: Some(Change::Conversation(change)) };

@@ -43,15 +43,15 @@ pub use tag::*;
 
 use serde::Serialize;
 
-/// `{"status":200}`, or a refusal that is no error: 404, or a reason code.
+/// An answer with only a status. A refusal that is not an HTTP error has the status 404, or a reason code.
 #[derive(Debug, Clone, Copy, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct Status {
-    /// 200, or why not.
+    /// 200, or the reason of the refusal.
     pub status: u32,
 }
 
 impl Status {
-    /// It worked.
+    /// Success.
     pub const OK: Self = Self { status: 200 };
     /// No such message.
     pub const NOT_FOUND: Self = Self { status: 404 };
@@ -66,7 +66,7 @@ pub struct Addresses {
     pub ws_addr: String,
     /// `wss://host:port`, empty when off.
     pub wss_addr: String,
-    /// `host:port` for TCP with TLS; missing when off, as in the original, which has none.
+    /// `host:port` for TCP with TLS. Missing when it is off. The original server does not have this field.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub tls_addr: String,
 }
@@ -80,10 +80,10 @@ pub struct BatchAddresses {
     pub ws_addr: String,
     /// `wss://host:port`, empty when off.
     pub wss_addr: String,
-    /// `host:port` for TCP with TLS; missing when off, as in the original, which has none.
+    /// `host:port` for TCP with TLS. Missing when it is off. The original server does not have this field.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub tls_addr: String,
-    /// All users that were asked for.
+    /// All users of the request.
     pub uids: Vec<String>,
 }
 
@@ -103,7 +103,7 @@ pub struct OnlineStatus {
 pub struct Sent {
     /// Always 200.
     pub status: u32,
-    /// What was sent, or refused; missing when a command was sent to a list of users.
+    /// The message that was sent or refused. Missing when a command was sent to a list of users.
     #[schema(required = false)]
     pub data: SentMessage,
 }
@@ -111,13 +111,13 @@ pub struct Sent {
 /// See [`Sent`].
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct SentMessage {
-    /// Number of the message given by the caller or made here.
+    /// Client number of the message: the caller's, or one that the server has generated.
     pub client_msg_no: String,
     /// Id of the message.
     pub message_id: i64,
     /// The id as text, for programs that round large numbers, such as JavaScript. The original does not have it.
     pub message_idstr: String,
-    /// Why it was refused, by the codes of SENDACK: it is neither stored nor sent. Missing when it was taken.
+    /// Reason code of a refusal, as in SENDACK. A refused message is neither stored nor sent. Missing when the message was accepted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<u8>,
 }
@@ -127,20 +127,20 @@ pub struct SentMessage {
 pub struct SentBatch {
     /// Users the message was not sent to.
     pub fail_uids: Vec<String>,
-    /// Why, in the same order.
+    /// The reason for each of these users, in the same order.
     pub reason: Vec<String>,
 }
 
 /// Answer of `/channel/messagesync`.
 #[derive(Debug, Clone, Default, Serialize, utoipa::ToSchema)]
 pub struct SyncedMessages {
-    /// Echo.
+    /// Copied from the request.
     pub start_message_seq: u64,
-    /// Echo.
+    /// Copied from the request.
     pub end_message_seq: u64,
-    /// 1: there may be more.
+    /// 1: there may be more messages.
     pub more: u8,
-    /// Ascending.
+    /// In ascending order of their sequences.
     pub messages: Vec<MessageResp>,
 }
 

@@ -1,8 +1,8 @@
-//! Erases the data of a person: messages, tokens, entries in lists, read positions. The process may be interrupted at any point. Every step can be
-//! repeated, and then erases the rest.
+//! Erases the data of a person: messages, tokens, entries in lists, read positions. The work may be interrupted at any point, because every step is
+//! idempotent.
 //!
-//! Messages of other users stay for them, but are hidden from a later user with the same uid ([`beginnings`]). Channels with the system account
-//! or an agent have no other person, so the answers there are deleted too.
+//! Messages of other users are kept, but are hidden from a later user with the same uid ([`beginnings`]). A chat with the system account or with an
+//! agent has no other human reader, so the replies in it are deleted too.
 
 use std::collections::BTreeSet;
 
@@ -114,8 +114,8 @@ pub async fn end(from: Sources<'_>, uid: &str, since_ms: i64, gone: &mut Gone) -
     own(from, uid, has_former, gone).await
 }
 
-/// Deletes the person's messages in channels of this bucket that got new ones since `since_ms`. Hides messages that others keep from a later user of
-/// this uid. Returns whether there are such messages.
+/// Deletes the person's messages in channels of this bucket that got new ones since `since_ms`. Messages of other users are kept, but hidden from a
+/// later user with this uid. Returns whether any were hidden.
 async fn late_in_bucket(from: Sources<'_>, uid: &str, bucket: u16, since_ms: i64, gone: &mut Gone) -> Result<bool, NodeError> {
     let mut has_former = false;
     let channels = channels_in(from.monitor, bucket).await?;
@@ -264,8 +264,8 @@ async fn own(from: Sources<'_>, uid: &str, has_former: bool, gone: &mut Gone) ->
     Ok(is_barred)
 }
 
-/// Deletes the row of a device. Where backends sign tokens, only the time of the sign-out stays. Without it, an old token of the person would log in
-/// again, also as a later user with this uid.
+/// Deletes the row of a device. If backends sign tokens, the row is kept with only the time of the sign-out. Otherwise an old signed token would be
+/// valid again, even for a later user with this uid.
 fn device_gone(key: pb::RowKey, signed_out_ms: Option<i64>) -> Change {
     let Some(quit_ms) = signed_out_ms else { return Change::Delete(key) };
     let value = pb::DeviceRow { updated_at_ms: quit_ms, quit_ms, ..pb::DeviceRow::default() }.encode_to_vec();
@@ -346,7 +346,7 @@ mod tests {
                 && alone("____system@ann", ChannelType::PERSON)
                 && alone("ann@ann", ChannelType::PERSON)
         );
-        assert!(alone("ann@bot", ChannelType::AGENT) && !alone("bob@ann", ChannelType::AGENT), "of an agent others are asked for too");
+        assert!(alone("ann@bot", ChannelType::AGENT) && !alone("bob@ann", ChannelType::AGENT), "other users talk to an agent too");
         assert!(!alone("ann@bob", ChannelType::PERSON) && !alone("ann", ChannelType::GROUP) && !alone("hannah@bob", ChannelType::PERSON));
     }
 }

@@ -1,5 +1,5 @@
-//! Erases people, one after the other, and keeps a proof of each in a file in `<data>/api/erased`. Requests only ask for it: the work continues after
-//! they have ended. After a restart, the next process continues at the same bucket.
+//! Erases people, one after the other, and keeps a proof of each in a file in `<data>/api/erased`. A request only queues an erasure, which then runs
+//! in the background. After a restart, the next process continues at the same bucket.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -109,12 +109,12 @@ impl Erasures {
         self.0.folder.join(format!("{}.json", hex(&digest(&SHA256, uid.as_bytes()).as_ref()[..16])))
     }
 
-    /// Returns the record of a person. It reads a file, so do not call it on an async thread. This also holds for `ask`.
+    /// Returns the record of a person. This function and `ask` access files, so do not call them on an async thread.
     pub fn find(&self, uid: &str) -> Option<Record> {
         saved::read(&self.path(uid)).filter(|record: &Record| record.uid == uid)
     }
 
-    /// Asks for the erasure of a person. After a finished one it starts again, removes newer data, and adds to the counts.
+    /// Queues the erasure of a person. If the person was already erased, the erasure runs again, removes newer data, and adds to the counts.
     pub fn ask(&self, uid: &str, by: &str) -> io::Result<Record> {
         let _asking = self.0.asking.lock();
         let record = match self.find(uid) {
@@ -152,7 +152,7 @@ impl Erasures {
         let by = by.to_owned();
         let asked = spawn_blocking(move || all.ask(&uid, &by)).await.map_err(io::Error::other).and_then(|asked| asked);
         asked.map(drop).map_err(|err| {
-            tracing::error!(%err, "an erasure cannot be written down, so it does not begin");
+            tracing::error!(%err, "cannot save an erasure, so it is not started");
             ApiError::text("清除用户失败！ Nothing was erased: the data folder of the api cannot be written")
         })
     }
@@ -192,7 +192,7 @@ impl Erasures {
         }
     }
 
-    /// Erases the people that were asked for. Never ends. Cancel-safe: each step is idempotent.
+    /// Runs the queued erasures. Never returns. Cancel-safe: each step is idempotent.
     pub async fn run(self, tools: Tools) {
         let _turn = self.turn().await;
         let mut failures = Failures::new();
@@ -201,13 +201,13 @@ impl Erasures {
             match spawn_blocking(move || all.next(&failed)).await.ok().flatten() {
                 None => self.0.wake.notified().await,
                 Some(mut record) => {
-                    // The previous process began it, not this one.
+                    // An erasure that has begun, but has not failed in this process, was interrupted in the previous process.
                     record.interrupted |= record.is_begun && !failures.contains_key(&record.uid);
                     let uid = record.uid.clone();
                     if let Err(err) = Box::pin(self.erase(&tools, record)).await {
                         *failures.entry(uid).or_default() += 1;
                         let cause = std::error::Error::source(&err).map(ToString::to_string);
-                        tracing::warn!(%err, cause, "a person is not erased yet: it goes on");
+                        tracing::warn!(%err, cause, "an erasure failed and will be retried");
                         sleep(AGAIN).await;
                     } else {
                         failures.remove(&uid);
@@ -217,7 +217,7 @@ impl Erasures {
         }
     }
 
-    /// Waits until the previous process has ended, because two would count the same removals twice.
+    /// Waits until the previous process has ended, because two processes would count the same removals twice.
     async fn turn(&self) -> Option<File> {
         loop {
             let folder = self.0.folder.clone();
@@ -234,7 +234,7 @@ impl Erasures {
         }
     }
 
-    /// Returns the erasure that has waited for longest. Those with fewer failures come first, so that one that fails does not delay the others.
+    /// Returns the erasure that has waited for longest. Erasures with fewer failures come first, so that a failing erasure does not delay the others.
     fn next(&self, failures: &Failures) -> Option<Record> {
         let files = fs::read_dir(&self.0.folder).ok()?.filter_map(|file| Some(file.ok()?.path()));
         let records =
@@ -284,7 +284,7 @@ impl Erasures {
     async fn save(&self, record: &Record) {
         let (path, record) = (self.path(&record.uid), record.clone());
         if let Ok(Err(err)) = spawn_blocking(move || saved::write(&path, &record)).await {
-            tracing::warn!(%err, "how far an erasure is cannot be written down: after a restart it begins again");
+            tracing::warn!(%err, "cannot save the progress of an erasure: a restart will repeat some work");
         }
         self.0.steps.send_replace(());
     }

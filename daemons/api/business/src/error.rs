@@ -13,7 +13,7 @@ use crate::limits::RETRY_AFTER_S;
 use crate::node::NodeError;
 use crate::room;
 
-/// Mark on an answer: the request was carried out, whatever the status. Plugins choose their own statuses.
+/// Marks an answer whose request was carried out, even if the status is an error. This is needed because plugins choose their own statuses.
 #[derive(Debug, Clone, Copy)]
 pub struct CarriedOut;
 
@@ -37,7 +37,7 @@ pub enum ApiError {
     /// 502: the request was passed to another node, and its outcome is unknown.
     #[error("{0}")]
     Unknown(&'static str),
-    /// An error with a code that programs compare.
+    /// An error with a machine-readable code.
     #[error("{1}")]
     Coded(Code, Cow<'static, str>),
 }
@@ -47,13 +47,13 @@ pub enum ApiError {
 pub enum Code {
     /// 400.
     InvalidRequest,
-    /// 401: not the token of this user.
+    /// 401: the token does not belong to this user.
     Unauthorized,
     /// 403: the user may not log in.
     Banned,
     /// 403: the user receives nothing from the channel, or there is no such channel.
     NotAMember,
-    /// 403: the user may read the channel, and not write to it.
+    /// 403: the user may read the channel, but may not write to it.
     MayNotWrite,
     /// 403: somebody else wrote the message.
     NotYours,
@@ -112,12 +112,12 @@ impl ApiError {
 /// Text for an internal failure that has no text of its own.
 pub const INTERNAL: &str = "IM服务失败！";
 
-/// In two languages, because operators who look after the disk may read it in the caller's log.
+/// Text for a full disk. It is in Chinese and English, because operators may find it in the caller's log.
 pub const DISK_FULL: &str = "服务器磁盘空间不足，未保存！ The disk of the server is nearly full, nothing was stored";
 
 /// Logs the failure and returns a text without internal details.
 ///
-/// COMPAT: backends get 400. Clients get 503, because their SDKs ask again only after that.
+/// COMPAT: backends get 400. Clients get 503, because their SDKs retry only after this status.
 pub fn internal(text: &'static str, err: &NodeError) -> ApiError {
     let cause = std::error::Error::source(err).map(ToString::to_string);
     tracing::warn!(%err, cause, "request failed");
@@ -147,7 +147,7 @@ pub struct Problem<'a> {
     /// English text with the name of the missing or wrong field. Left out if `msg` already says this.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hint: Option<Cow<'a, str>>,
-    /// The reason for programs, on routes that have one.
+    /// Machine-readable error code. Only some routes have it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<&'a str>,
 }

@@ -1,4 +1,4 @@
-//! Events of stream messages (`docs/protocol/semantics.md` §13). [`append`] accepts them, [`view`] shows the result. [`crate::node`] sends
+//! Events of stream messages (`docs/protocol/semantics.md` §13). [`append`] accepts them, [`view`] reads the resulting state. [`crate::node`] sends
 //! events to the owner of their channel, and reads running streams from it.
 
 pub mod append;

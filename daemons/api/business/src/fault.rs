@@ -1,14 +1,14 @@
-//! Brings back a fixed bug, so that tests can show that they would find it. Works only when the configuration's mode is `test`.
+//! Reintroduces a bug that was fixed, so that tests can prove that they detect it. Works only when the configuration's mode is `test`.
 
 use wk_config::{Config, Env, Mode};
 
-/// Name of the environment variable: the name of a [`Bug`].
+/// Environment variable that selects a [`Bug`] by its name.
 const BUG_ENV: &str = "WK_FAULT_BUG";
 
 /// A bug that was fixed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
-    /// `early-notice`: a notice for backends is settled when the api has received it, not when it is sent or stored.
+    /// `early-notice`: a notice for backends is acknowledged to the worker as soon as the api receives it, before it is sent or stored.
     EarlyNotice,
 }
 

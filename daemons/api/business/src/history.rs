@@ -77,10 +77,10 @@ impl HistoryRange {
         }
     }
 
-    /// Ranges to read when the only message found is at the far end of the requested range, and the rest is a gap. The first range shows whether
-    /// there are messages before the gap. The second has the messages after the range, in reading direction.
+    /// Handles a gap in the sequences: the requested range had only one message, at its far end. Returns two more ranges to read. The first shows
+    /// whether there are messages before the gap. The second continues after the requested range, in reading direction.
     ///
-    /// COMPAT: the SDK for iOS asks in this way for the messages between two that it has. It treats
+    /// COMPAT: the SDK for iOS sends such a request to fill the gap between two messages that it has. It treats
     /// an answer without new messages as the end of the history.
     fn beyond(self, range: Range, messages: &[MessageResp]) -> Option<(Range, Range)> {
         let [found] = messages else { return None };
@@ -94,7 +94,7 @@ impl HistoryRange {
         Some(if range.newest { (Range { limit: 1, ..above }, below) } else { (Range { limit: 1, ..below }, above) })
     }
 
-    /// COMPAT: true means that there may be more messages. This is also the answer for a page that is exactly full, and for a page without a limit.
+    /// COMPAT: true means that there may be more messages. It is also true for a page that is exactly full, and for a request without a limit.
     fn more(self, messages: usize) -> bool {
         i64::try_from(messages).unwrap_or(i64::MAX) >= self.limit
     }

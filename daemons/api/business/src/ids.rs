@@ -24,7 +24,7 @@ pub async fn meant(node: &dyn Node, channel: &ChannelKey, asked: &[AskedId], fai
     asked.into_iter().map(|asked| one(asked, &stored)).collect()
 }
 
-/// Second attempt for ids without a message, which a program may have rounded. Maps each of them to the only message that it can mean.
+/// Second attempt for ids that matched no message, and may have been rounded. Maps each such id to a message, if exactly one message matches it.
 ///
 /// # Errors
 /// Same as [`meant`].
@@ -40,7 +40,7 @@ pub(crate) async fn meant_instead(
     Ok(asked.into_iter().filter_map(|asked| Some((asked.written, one(asked, &stored).ok()?))).filter(|(asked, id)| asked != id).collect())
 }
 
-/// Reads the ids in the channel that rounded ids may stand for, in ascending order.
+/// Reads the ids of the channel's messages that match one of the rounded ids, in ascending order.
 async fn stored(node: &dyn Node, channel: &ChannelKey, asked: &[AskedId], failed: &'static str) -> Result<Vec<MessageId>, ApiError> {
     let rounded = asked.iter().filter(|asked| !asked.is_exact());
     let ranges: Vec<_> = rounded.map(|asked| pb::IdRange { first: asked.first, last: asked.last }).collect();
@@ -57,7 +57,7 @@ async fn stored(node: &dyn Node, channel: &ChannelKey, asked: &[AskedId], failed
     Ok(stored)
 }
 
-/// Selects the meant id among the stored ones, which are sorted.
+/// Selects the id in `stored` that `asked` refers to. `stored` must be sorted.
 fn one(asked: AskedId, stored: &[MessageId]) -> Result<MessageId, ApiError> {
     let (from, to) = (stored.partition_point(|id| *id < asked.first), stored.partition_point(|id| *id <= asked.last));
     match stored.get(from..to).unwrap_or_default() {

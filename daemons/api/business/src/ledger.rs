@@ -1,4 +1,4 @@
-//! The ledger: one line of JSON for each change by an operator or a backend, in `<data>/api/ledger`.
+//! The *ledger* is the audit log. It has one line of JSON for each change by an operator or a backend, in `<data>/api/ledger`.
 //!
 //! A line is written before the author gets an answer. If that fails, the change is logged as an error instead. At [`LEDGER_BYTES_MAX`] the file is
 //! renamed to `ledger.1` and replaces the previous one.
@@ -27,7 +27,7 @@ pub struct Entry {
     pub what: String,
     /// Answer that the author got.
     pub result: String,
-    /// `None`: written by an earlier release, or by a later one with other actions. Then `what` is shown.
+    /// `None`: the entry is from an earlier release, or has an action that this release does not know. The pages then show `what`.
     #[serde(rename = "deed", deserialize_with = "known", skip_serializing_if = "Option::is_none")]
     pub action: Option<Action>,
 }
@@ -36,13 +36,13 @@ fn known<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Action>, D
     serde_json::Value::deserialize(deserializer).map(|value| serde_json::from_value(value).ok())
 }
 
-/// Size of the first block, read from the end. Each further block is twice as large.
+/// The file is read backwards in blocks. This is the size of the first block. Each further block is twice as large as the previous one.
 const BLOCK_BYTES: u64 = 64 << 10;
 
 /// Author of changes over the HTTP API without an operator's name.
 pub const BACKEND: &str = "backend";
 
-/// Writes the English sentence of an action.
+/// Function that describes an action in an English sentence.
 pub type Told = fn(&Action) -> String;
 
 /// Handle to the ledger. Clones share it.
@@ -181,7 +181,7 @@ mod tests {
         }
     }
 
-    /// Lines of 0.2, of a later release, and of this one.
+    /// The file has lines of release 0.2, of a later release, and of this release.
     #[test]
     fn lines_of_all_releases_are_read() {
         let dir = tempfile::tempdir().unwrap();

@@ -3,7 +3,7 @@
 //!
 //! | Part | What is there |
 //! |---|---|
-//! | [`sending`], [`channels`], [`users`], … | decisions: what a request has to read and write |
+//! | [`sending`], [`channels`], [`users`], … | the logic of each request: what it reads and writes |
 //! | [`dto`], [`error`] | requests and answers |
 //! | [`node`] | the rest of the node: cluster, owners, processes |
 //! | [`operators`], [`ledger`], [`actions`] | who may do what, and who did what |
@@ -50,6 +50,6 @@ pub mod variables;
 #[cfg(test)]
 pub mod world;
 
-// `world.rs` is a part of the tests of several crates, so it names this one.
+// The tests of several crates include `world.rs`, so that file refers to this crate as `wk_business`.
 #[cfg(test)]
 extern crate self as wk_business;

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 /// Largest request body. Unit: bytes. Large enough for 100,000 members of 64 bytes, or a payload of the largest size in base64.
 pub const BODY_BYTES_MAX: usize = 8 << 20;
-/// Memory for larger bodies and for bodies without an announced size, over all requests. Above it requests are answered 503. Unit: bytes.
+/// Total memory for large request bodies and for bodies without a `Content-Length`. Above this limit, requests get a 503. Unit: bytes.
 pub const BODIES_BYTES_MAX: usize = 256 << 20;
 /// Requests in flight. Further ones are answered 503. A `/message/send` may take up to [`SEND_DEADLINE`].
 pub const REQUESTS_MAX: usize = 4096;
-/// Threads for requests that may take long, on any number of processors.
+/// Maximum number of threads for slow requests, even if the machine has more processors.
 pub const REQUEST_THREADS_MAX: usize = 16;
 /// Like [`SYNC_BYTES_MAX`], on the port for clients. Unit: bytes.
 pub const CLIENT_SYNC_BYTES_MAX: usize = 4 << 20;
@@ -16,39 +16,38 @@ pub const CLIENT_SYNC_BYTES_MAX: usize = 4 << 20;
 pub const CLIENT_ANSWERS_KIB_MAX: u32 = 128 << 10;
 /// Like [`READS_MAX`], on the port for clients.
 pub const CLIENT_READS_MAX: usize = 32;
-/// Requests that a client may make at once, see `CLIENT_REQUEST_EVERY`.
+/// Burst size of the rate limit for each client, see `CLIENT_REQUEST_EVERY`.
 pub const CLIENT_REQUESTS_AT_ONCE: u32 = 100;
-/// Longest time of a request, including its body. After it the answer is 400 with a text.
+/// Timeout of a request, including the upload of its body. After the timeout, the answer is 400.
 pub const REQUEST_DEADLINE: Duration = Duration::from_secs(30);
-/// Timeout of a message accepted by `/message/send`. If it is not settled by then, the answer is an error.
+/// Timeout of a message accepted by `/message/send`. If it is neither stored nor refused by then, the answer is an error.
 pub const SEND_DEADLINE: Duration = wk_types::limits::SEND_DEADLINE;
-/// Time limit for a request to the cluster that explains a problem to the caller: an import has closed the channel of a message that was not stored,
-/// or an event has no message.
+/// Timeout of lookups that only diagnose a problem: whether an import has closed a channel, and whether the message of an event exists.
 pub const HINT_WITHIN: Duration = Duration::from_millis(500);
 /// Timeout of a call to the owner of a key, retries included.
 pub const OWNER_DEADLINE: Duration = Duration::from_secs(5);
 /// Timeout of changes and lookups in the cluster, retries included.
 pub const CLUSTER_DEADLINE: Duration = Duration::from_secs(5);
-/// Pause before a retry of a change or lookup, when the cluster asks for none.
+/// Pause before a retry of a change or lookup, if the cluster does not ask for a longer one.
 pub const CLUSTER_RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// Pause before a retry of a call to an owner when the node table does not change. Unit: see [`Duration`].
+/// Pause before a retry of a call to an owner if the node table does not change in the meantime.
 pub const OWNER_RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Users in one query for live connections. With ids of any length, query and answer stay far below [`wk_rpc::limits::MESSAGE_BYTES_MAX`].
 pub const ONLINE_UIDS_MAX: usize = 5000;
 /// Depth of JSON nesting; deeper bodies are refused.
 pub const JSON_DEPTH_MAX: usize = 64;
-/// Values in one JSON body, including the entries of its lists. An array of byte values counts as one, a text as half a value. This many members can
-/// be stored within the time of a request.
+/// Values in one JSON body, including the entries of its lists. An array of byte values counts as one, a text as half a value. A member list of this
+/// size can be stored before the request times out.
 pub const JSON_VALUES_MAX: usize = 500_000;
 /// Larger bodies are parsed on other threads, so that they do not delay other requests. Unit: bytes.
 pub const BODY_BYTES_BESIDE: usize = 64 << 10;
 /// Members in one change of a list; longer lists are written in several changes.
 pub const CHANGE_MEMBERS_MAX: usize = 2000;
-/// Length from which a list of members may take longer than its sender waits. When the sender repeats the request, it continues where it was.
+/// A request with more members than this may time out. Its retry then skips the members that are already stored.
 pub const LONG_LIST_MEMBERS: usize = 20_000;
-/// In such a repeated request, members added within this time count as added by the first attempt.
+/// The retry of a long list skips members that were added within this time, see [`LONG_LIST_MEMBERS`].
 pub const LONG_LIST_AGAIN: Duration = Duration::from_secs(300);
-/// Bytes of uids in one item with a command to online users. Further users go into the next item.
+/// Maximum size of the uids in one link item that carries a command to online users. Further users go into the next item. Unit: bytes.
 pub const COMMAND_RECEIVERS_BYTES: usize = 1 << 20;
 /// Messages of `/message/sendbatch` in flight.
 pub const SENDBATCH_PARALLEL: usize = 64;
@@ -66,24 +65,27 @@ pub const UPDATES_LIMIT_MAX: u32 = 200;
 pub const REQUEST_ID_BYTES_MAX: usize = 128;
 /// Messages in one read from the cluster, so that a reply with ordinary messages stays far below [`wk_rpc::limits::MESSAGE_BYTES_MAX`].
 pub const READ_PAGE_MESSAGES: u32 = 500;
-/// Bytes of records in one answer. Beyond it, a page of `/channel/messagesync` is cut and says `more`, conversations have one message each, and
-/// further commands wait for the next request. Unit: bytes.
+/// Maximum size of the messages in one answer. When it is reached, a page of `/channel/messagesync` ends and sets `more`, further conversations get
+/// one message each, and further commands wait for the next request. Unit: bytes.
 pub const SYNC_BYTES_MAX: usize = 64 << 20;
-/// Memory of all answers that are being made or sent. Beyond it answers wait, and one at a time continues. Unit: KiB.
+/// Memory budget for all answers that are being built or sent. When it is used up, only one answer at a time continues, and the others wait. Unit:
+/// KiB.
 pub const ANSWERS_KIB_MAX: u32 = 256 << 10;
 /// Memory of each answer that does not count towards [`ANSWERS_KIB_MAX`]. Most answers are smaller. Unit: KiB.
 pub const ANSWER_KIB_FREE: u32 = 192;
-/// Memory of an answer while it is made, as a multiple of the bytes of its records. They are held as records, as messages or as JSON.
+/// Memory that an answer needs while it is built, as a multiple of the size of its stored messages. The messages exist in up to three forms: stored
+/// records, decoded messages and JSON.
 pub const ANSWER_FACTOR: usize = 3;
-/// Answers with a larger part are made on another thread than that of the sockets. Making one of this size takes about 0.1 ms. Unit: bytes.
+/// If one read for an answer returns more than this, the answer is built on another thread, so that it does not block the sockets. Building an answer
+/// of this size takes about 0.1 ms. Unit: bytes.
 pub const ANSWER_BYTES_HERE: usize = 16 << 10;
-/// Conversations that are sorted on the thread of the sockets. With more, another thread does it.
+/// Up to this many conversations are sorted on the thread that serves the sockets. Longer lists are sorted on another thread.
 pub const CONVERSATIONS_HERE: usize = 100;
-/// Reads for answers in flight. Further ones wait. Each needs up to 6 MiB.
+/// Maximum number of parallel reads from the cluster for answers. Further reads wait. Each needs up to 6 MiB.
 pub const READS_MAX: usize = 64;
-/// Reads of conversations and offline commands in flight, one of each user. Further ones wait.
+/// Maximum number of parallel reads of conversations and offline commands. Each user has at most one. Further reads wait.
 pub const SYNCS_MAX: usize = 64;
-/// Conversations that are read for one user. The others are left out, which a metric counts.
+/// Maximum number of conversations that are read for one user. The rest is left out, and a metric counts such reads.
 pub const CONVERSATIONS_MAX: usize = 200_000;
 /// Conversations in one answer of the cluster.
 pub const CONVERSATIONS_PAGE: u32 = 10_000;
@@ -93,7 +95,7 @@ pub const HEADS_PAGE: usize = 10_000;
 pub const SYNC_CHANNELS_MAX: usize = 10_000;
 /// How long the order of a user's conversations is kept for the next page.
 pub const ORDER_KEPT_FOR: Duration = Duration::from_secs(30);
-/// Channels in all cached orders. Above it the oldest orders are removed, and their next pages come from new ones.
+/// Maximum number of channels in all cached conversation orders. Above it, the oldest orders are removed, and are computed again when needed.
 pub const ORDERED_CHANNELS_MAX: usize = 500_000;
 /// Command logs of one user that are read in parallel.
 pub const COMMAND_LOGS_AT_ONCE: usize = 8;
@@ -123,14 +125,14 @@ pub const PLUGIN_CALL_DEADLINE: Duration = Duration::from_secs(25);
 pub const CONNECTIONS_PAGE: u32 = 20;
 /// Largest number of connections that a request may ask for.
 pub const CONNECTIONS_PAGE_MAX: u32 = 1_000;
-/// Largest offset of a page of connections. Each gateway is asked for all connections up to there.
+/// Largest offset of a page of connections. Each gateway is asked for all connections up to the end of the page.
 pub const CONNECTIONS_DEPTH_MAX: u32 = 10_000;
 
 /// Tags in one answer. Source: `docs/protocol/http.md` §9.
 pub const TAGS_MAX: u32 = 1_000;
 /// Entries of one page of a list under `/cluster`. Source: `docs/protocol/http.md` §11.
 pub const LISTED_PAGE_MAX: usize = 1_000;
-/// Entries that are read for one page. Beyond it the answer is an error.
+/// Maximum number of entries that are scanned for one page. If more are needed, the request fails.
 pub const LISTED_ROWS_MAX: usize = 5_000_000;
 /// Buckets that one list reads in parallel.
 pub const LISTED_BUCKETS_AT_ONCE: u16 = 8;
@@ -148,9 +150,9 @@ pub const CONVERSATIONS_DEPTH_MAX: usize = 10_000;
 pub const READERS_PAGE: u32 = 100;
 /// Largest number of members in such an answer, see [`READERS_PAGE`].
 pub const READERS_MAX: u32 = 1_000;
-/// Messages whose readers are counted in one request. The cluster takes no more.
+/// Messages whose readers are counted in one request. The cluster refuses more.
 pub const COUNTED_MESSAGES_MAX: usize = 100;
-/// Time that one request searches messages.
+/// Time limit of one message search.
 pub const SEARCH_TIME: Duration = Duration::from_secs(5);
 
 /// Timeout of a request for the metrics of one daemon.
@@ -160,21 +162,21 @@ pub const CLOCK_AHEAD_MAX: Duration = Duration::from_secs(60);
 /// `Retry-After` of a 503. Unit: s.
 pub const RETRY_AFTER_S: u64 = 1;
 
-/// Messages are kept this long for a backend that does not take them. Source: `docs/protocol/webhooks.md` §8.
+/// Messages are kept this long for a backend that does not accept them. Source: `docs/protocol/webhooks.md` §8.
 pub const KEEP_FOR_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// Age of the oldest messages that can be sent again when an endpoint is added. Source: `docs/protocol/webhooks.md` §9.
 pub const REPLAY_FOR: Duration = Duration::from_secs(60 * 60);
 /// Attempts to sign in within [`SIGN_INS_WINDOW`] from one address, or from one customer's IPv6 network. A success resets the count.
 pub const SIGN_INS_OF_SITE: usize = 5;
-/// Attempts to sign in within [`SIGN_INS_WINDOW`] from all places where nobody has signed in before. Each costs about 20 ms of CPU time.
+/// Total attempts to sign in within [`SIGN_INS_WINDOW`] from all addresses without an earlier successful sign-in. Each costs about 20 ms of CPU time.
 pub const SIGN_INS_OF_NODE: usize = 250;
 /// See [`SIGN_INS_OF_SITE`].
 pub const SIGN_INS_WINDOW: Duration = Duration::from_secs(60);
-/// Places with a successful sign-in that are remembered. The latest ones are kept.
+/// Number of addresses with a successful sign-in that are remembered. The latest ones are kept.
 pub const SIGN_IN_SITES_KNOWN: usize = 1000;
 /// Time that a browser is remembered after a sign-in.
 pub const BROWSER_KNOWN: Duration = Duration::from_secs(365 * 86_400);
-/// Interval at which one refused sign-in is written to the ledger, so that strangers cannot fill it. The log has all of them.
+/// At most one refused sign-in is written to the ledger in this interval, so that attackers cannot fill it. The log has all of them.
 pub const SIGN_INS_NOTED: Duration = Duration::from_secs(60);
 /// Lifetime of an operator's session.
 pub const SESSION_TIME: Duration = Duration::from_secs(12 * 3600);

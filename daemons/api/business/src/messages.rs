@@ -115,7 +115,8 @@ fn question(channel: &ChannelKey, names: &[Name]) -> pb::FindRequest {
     request
 }
 
-/// Finds messages, in the order of `names`, which are sorted by kind. Reading stops once the answer has [`SYNC_BYTES_MAX`].
+/// Finds messages, in the order of `names`. `names` must have the sequences first, then the ids, then the client numbers. Reading stops once the
+/// answer has [`SYNC_BYTES_MAX`].
 async fn find(node: &dyn Node, channel: &ChannelKey, names: &[Name]) -> Result<Vec<MessageResp>, NodeError> {
     let mut rest = names;
     let mut found = Vec::new();

@@ -56,7 +56,7 @@ pub enum Bound {
     User,
 }
 
-/// Result of the last request to a backend. A metric cannot hold its text.
+/// Result of the last request to a backend. It is kept here because a metric cannot store an error text.
 #[derive(Debug, Clone, Default)]
 pub struct LastAnswer(Arc<Mutex<Last>>);
 
@@ -109,15 +109,15 @@ impl LastAnswer {
 pub struct ApiMetrics {
     requests: CounterVec,
     unavailable: CounterVec,
-    /// Time from head to answer. Unit: s.
+    /// Time from the request's headers to the answer. Unit: s.
     pub request_seconds: Histogram,
     /// Requests in flight.
     pub requests_in_flight: IntGauge,
-    /// Open connections, both ports.
+    /// Open connections on all ports.
     pub connections: IntGauge,
     /// Retried calls to owners.
     pub owner_retries: IntCounter,
-    /// Requests that were passed on again because the node that had them was lost.
+    /// Requests that were forwarded again, because the serving node failed while it handled them.
     pub passed_again: IntCounter,
     /// Messages that the backend has confirmed.
     pub webhook_messages: IntCounter,
@@ -134,7 +134,7 @@ pub struct ApiMetrics {
     /// Time of one webhook request. Unit: s.
     pub webhook_seconds: Histogram,
     hook_messages: CounterVec,
-    /// Time of one request to the hook before a message is sent. Unit: s.
+    /// Duration of one request to `hooks.beforeSend`. Unit: s.
     pub hook_seconds: Histogram,
     /// 1: the hook does not answer, and messages are sent without it.
     pub hook_away: IntGauge,
@@ -146,7 +146,7 @@ pub struct ApiMetrics {
     pub datasource_last: LastAnswer,
     /// Daemons that did not answer when metrics were gathered.
     pub gather_failures: IntCounter,
-    /// Alerts that a receiver did not take.
+    /// Alerts that could not be delivered.
     pub alert_failures: IntCounter,
     /// Reads of users with more than [`crate::limits::CONVERSATIONS_MAX`] conversations.
     pub conversations_cut: IntCounter,
@@ -186,10 +186,10 @@ impl ApiMetrics {
             requests_in_flight: metrics.gauge("wk_api_requests_in_flight", "Requests under way."),
             connections: metrics.gauge("wk_api_connections", "Open HTTP connections."),
             owner_retries: metrics
-                .counter("wk_api_owner_retries_total", "Requests made to a worker again: it was away, or moves its users or channels."),
+                .counter("wk_api_owner_retries_total", "Retried calls to workers that were unavailable or were moving users or channels."),
             passed_again: metrics.counter(
                 "wk_api_passed_again_total",
-                "Requests that this node passed on to the next one that serves: the one that had them was lost.",
+                "Requests that were forwarded again, because the serving node failed while it handled them.",
             ),
             webhook_messages: metrics.counter("wk_api_webhook_messages_total", "Messages that webhooks have taken."),
             webhook_notices: metrics
@@ -203,7 +203,7 @@ impl ApiMetrics {
             webhook_seconds: metrics.histogram("wk_api_webhook_seconds", "Time of a request to a webhook. Unit: s.", LATENCY_BUCKETS_S),
             hook_messages: metrics.counter_vec(
                 "wk_api_hook_messages_total",
-                "Messages by what hooks.beforeSend said of them.",
+                "Messages checked by hooks.beforeSend, by verdict.",
                 "verdict",
                 &VERDICTS,
             ),

@@ -34,7 +34,7 @@ pub enum NodeError {
     /// The owner of the key refused the call, or did not answer.
     #[error("owner")]
     Owner(#[from] OwnerError),
-    /// The message was sent, but was not settled in time. It may still be stored.
+    /// The message was sent to the channel worker, but its result did not arrive in time. It may still be stored.
     #[error("message is not settled within {SEND_DEADLINE:?}")]
     SendDeadline,
     /// A disk of the node is nearly full. Nothing was stored.
@@ -43,7 +43,7 @@ pub enum NodeError {
     /// The channel worker could not store the message, or two workers crashed while they handled it. It may still be stored.
     #[error("message was given up")]
     SendFailed,
-    /// UNTIL 0.4: like `SendFailed` or `Importing`. A channel worker of an earlier release does not say which of the two.
+    /// UNTIL 0.4: either `SendFailed` or `Importing`. A channel worker of an earlier release does not report which one.
     #[error("message was given up")]
     Unexplained,
     /// An import has closed the channel for writing. Nothing was stored.
@@ -67,7 +67,7 @@ pub trait Node: Send + Sync + 'static {
     async fn lookup(&self, queries: Vec<cluster::Query>) -> Result<Vec<cluster::Answer>, NodeError>;
     /// Messages of a channel.
     async fn read(&self, request: cluster::ReadRequest) -> Result<cluster::ReadReply, NodeError>;
-    /// Messages of a channel, named one by one.
+    /// Finds single messages of a channel by sequence, id or client number.
     async fn find(&self, request: cluster::FindRequest) -> Result<cluster::FindReply, NodeError>;
     /// Members of a list.
     async fn scan(&self, request: cluster::ScanRequest) -> Result<cluster::ScanReply, NodeError>;
@@ -80,25 +80,26 @@ pub trait Node: Send + Sync + 'static {
         after: Option<cluster::ChannelRef>,
         limit: u32,
     ) -> Result<cluster::ConversationsReply, NodeError>;
-    /// Conversations of a user that have news.
+    /// Conversations of a user that have new messages.
     async fn news(&self, request: cluster::NewsRequest) -> Result<cluster::NewsReply, NodeError>;
-    /// Heads of channels, each with its newest messages above a floor. A full answer ends early, after at least one channel.
+    /// Heads of channels, each with its newest messages above a floor. If the answer reaches its size limit, it has only the first channels, but at
+    /// least one.
     async fn recent(&self, channels: Vec<cluster::HeadOf>, limit: u32) -> Result<Vec<cluster::Recent>, NodeError>;
     /// Changes data that no worker owns: positions in conversations, offers and their acknowledgement. These changes are idempotent.
     async fn propose(&self, commands: Vec<cluster::Command>) -> Result<(), NodeError>;
-    /// Features that the cluster allows, see [`wk_types::features`].
+    /// Feature level of the cluster, see [`wk_types::features`].
     fn features(&self) -> u32 {
         RETENTION
     }
-    /// Grows with each restore of a backup, after which older texts of messages may be back. 0: there was none.
+    /// Number that grows each time a backup is restored, because a restore may undo edits of messages. 0: no backup was ever restored.
     fn content_epoch(&self) -> u64 {
         0
     }
-    /// Gives a message another payload.
+    /// Replaces the payload of a message.
     async fn edit(&self, request: cluster::EditRequest) -> Result<cluster::EditReply, NodeError>;
     /// Messages of a channel that were edited after a time.
     async fn edited(&self, request: cluster::EditedRequest) -> Result<cluster::EditedReply, NodeError>;
-    /// Deletes messages that are named one by one. Returns their number.
+    /// Deletes single messages by sequence, id or client number. Returns how many were deleted.
     async fn delete_messages(&self, request: cluster::FindRequest) -> Result<u64, NodeError>;
     /// Deletes the oldest messages of a channel. Returns their number.
     async fn clear_messages(&self, request: cluster::ClearRequest) -> Result<u64, NodeError>;
@@ -108,7 +109,7 @@ pub trait Node: Send + Sync + 'static {
     async fn quit(&self, request: worker::QuitRequest) -> Result<(), NodeError>;
     /// Live connections of all these users, from their owners.
     async fn online(&self, uids: Vec<String>) -> Result<Vec<worker::OnlineConn>, NodeError>;
-    /// Changes rows and lists of (uid, 1) through the owner of the uid.
+    /// Changes the rows and lists of a user (channel type 1) through the owner of the uid.
     async fn change_user(&self, uid: &str, commands: Vec<cluster::Command>) -> Result<(), NodeError>;
     /// Changes rows and lists of a channel through its owner. `routing_id` is the base id.
     async fn change_channel(&self, routing_id: &str, commands: Vec<cluster::Command>) -> Result<(), NodeError>;
@@ -118,7 +119,8 @@ pub trait Node: Send + Sync + 'static {
     fn takes_events(&self) -> bool;
     /// Sends an event of a stream to the owner of its channel, and returns the outcome.
     async fn event(&self, event: Event<'_>) -> Result<Outcome, NodeError>;
-    /// Tells open chats that a message was edited. Nothing waits for them, and lost news is no harm: clients also ask when a chat is opened.
+    /// Notifies online clients that a message was edited, without waiting. A lost notice does no harm, because clients also fetch edits when a chat
+    /// is opened.
     fn announce_edit(&self, _edited: &EditNotice<'_>) {}
     /// Stored state of streams.
     async fn events(&self, streams: Vec<cluster::EventsOf>) -> Result<Vec<cluster::Events>, NodeError>;
@@ -133,13 +135,13 @@ pub trait Node: Send + Sync + 'static {
 /// The implementation for a running node.
 #[derive(Clone)]
 pub struct LiveNode {
-    /// Reads.
+    /// Client of the cluster daemon.
     pub data: ClusterData,
-    /// Control calls.
+    /// Control calls to the workers.
     pub owners: Owners,
     /// Message ids.
     pub ids: IdSupply,
-    /// Sends to channel workers.
+    /// Links for sending to the channel workers.
     pub links: LinkSet,
     /// Answers of channel workers to messages.
     pub answers: Answers,

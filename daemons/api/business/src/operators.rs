@@ -1,7 +1,7 @@
 //! Operators of this node: names, passwords, rights and sessions (`docs/protocol/http.md` §10).
 //!
-//! Operators come from `auth.users`, or were [`made`] in the pages. Besides, there is [`ADMIN`], with the password from `manager.password` or one
-//! created at the first start. [`manage`] changes operators.
+//! Operators come from `auth.users`, or were created in the manager's pages ([`made`]). There is also [`ADMIN`], whose password is
+//! `manager.password`, or is generated at the first start. [`manage`] changes operators.
 
 pub mod access;
 mod attempts;
@@ -40,7 +40,7 @@ use wk_token::sign;
 /// Name of the operator that needs no entry in `auth.users`.
 pub const ADMIN: &str = "admin";
 
-/// Mark in the cookie of a known browser. Sessions have other marks.
+/// Value of the claim `mark` in the cookie of a known browser. It distinguishes this cookie from a session.
 const BROWSER: &str = "browser";
 
 /// Maximum length of an attempted name in the ledger. Unit: characters.
@@ -106,7 +106,7 @@ impl std::fmt::Debug for SignIn {
 }
 
 impl SignIn {
-    /// Creates the operators of a configuration. `told` writes the sentences of their ledger.
+    /// Creates the operators of a configuration. `told` describes an action for the ledger.
     #[must_use]
     pub fn open(config: &wk_config::Config, told: Told) -> Self {
         let user = |entry: &Secret| {
@@ -167,7 +167,7 @@ impl SignIn {
     pub async fn prove(&self, from: Origin, name: &str, given: &str) -> Result<(), Refused> {
         self.attempts.lock().begin(Instant::now(), from).map_err(Refused::Wait)?;
         let account = self.account(name);
-        // Also compare a hash if the name does not exist, so that the time does not tell.
+        // Also compare a hash if the name does not exist, so that the response time does not reveal which names exist.
         let hash = match &account {
             Some(Account::Made(made)) => made.hash.clone(),
             _ if self.password.is_empty() => self.hash(),
@@ -232,7 +232,7 @@ impl SignIn {
         Some(Operator { name: name.into(), rights })
     }
 
-    /// Returns the mark of a password, which sessions contain. With a new password the mark changes, and the sessions end.
+    /// Returns the *mark* of an operator: a keyed hash of the password. Each session contains it, so a new password ends all sessions.
     fn mark(&self, name: &str) -> String {
         let password = match self.account(name) {
             Some(Account::Configured(user)) => user.password.clone(),
@@ -303,12 +303,13 @@ impl SignIn {
         (claims.mark == BROWSER && claims.username == name).then(|| fnv1a64(cookie.as_bytes()))
     }
 
-    /// Returns a mark for the names of cookies. Browsers share cookies between ports, so nodes with the same host name need different names.
+    /// Returns a node-specific part for the names of cookies. Browsers share cookies between ports, so nodes with the same host name need different
+    /// names.
     pub fn mark_of_cookies(&self) -> String {
         hex(&hmac::sign(&self.key, b"cookies").as_ref()[..4])
     }
 
-    /// Returns the token that forms of this session must carry, so that no other site can send them.
+    /// Returns the CSRF token that forms of this session must carry, so that no other site can send them.
     pub fn form(&self, session: &str) -> String {
         hex(&hmac::sign(&self.key, format!("form\n{session}").as_bytes()).as_ref()[..16])
     }
@@ -399,7 +400,7 @@ mod tests {
         let elsewhere = IpAddr::from([10, 0, 0, 1]);
         let ann = sign_in.check(elsewhere, "ann", "pwd").await.unwrap();
         let cookie = sign_in.known_browser(&ann);
-        assert!(sign_in.visitor(&cookie).is_none() && sign_in.bearer(&cookie).is_err(), "it opens nothing");
+        assert!(sign_in.visitor(&cookie).is_none() && sign_in.bearer(&cookie).is_err(), "it gives no access");
         assert_eq!(sign_in.browser(&cookie, "guest"), None);
         let known = Origin { address: HERE, browser: sign_in.browser(&cookie, "ann") };
         assert!(sign_in.check(known, "ann", "pwd").await.is_ok(), "in the browser of an operator, behind the same proxy");

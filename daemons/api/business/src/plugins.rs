@@ -1,4 +1,5 @@
-//! Plugins for backends and operators (`docs/protocol/http.md` §13). The plugin host knows the plugins, the cluster stores their users.
+//! Plugins for backends and operators (`docs/protocol/http.md` §13). The plugin host manages the plugins. The cluster stores which users are bound to
+//! them.
 
 pub mod bindings;
 pub mod proxy;
@@ -43,14 +44,14 @@ impl PluginHost {
     }
 }
 
-/// Notifies the plugin host that plugins of users have changed. When this returns, the next message uses the change. A plugin host that is not
-/// running reads the change when it starts. `no`: plugin that a user was given; empty: none.
+/// Notifies the plugin host that the bindings of users to plugins have changed. When this returns, the next message uses the change. A plugin host
+/// that is not running reads the change when it starts. `no`: the plugin to which a user was just bound; empty after an unbind.
 pub async fn rebound(host: &PluginHost, no: &str) {
     if !host.0.is_there() {
         return;
     }
     if let Err(err) = host.call(|mut host| async move { host.rebound(pb::ReboundRequest {}).await }).await {
-        tracing::warn!(%err, "the plugin host has not heard of changed users");
+        tracing::warn!(%err, "cannot notify the plugin host of changed bindings");
     }
     let request = pb::ListRequest { no: no.to_owned() };
     // COMPAT: the plugin may be installed later, so the caller gets no error.
@@ -58,7 +59,7 @@ pub async fn rebound(host: &PluginHost, no: &str) {
         && let Ok(found) = host.call(|mut host| async move { host.list(request).await }).await
         && found.plugins.is_empty()
     {
-        tracing::warn!(no, "a user was given a plugin that is not there: nobody answers until it is (`wkctl plugins`)");
+        tracing::warn!(no, "a user was bound to a missing plugin: nothing answers until it is installed (`wkctl plugins`)");
     }
 }
 

@@ -54,7 +54,7 @@ pub async fn delete(node: &dyn Node, request: DeleteMessages) -> Result<DeletedM
     deleted(node.delete_messages(request).await)
 }
 
-/// Refuses a time in the future. All messages are older, so the value probably has a smaller unit than seconds.
+/// Refuses a time in the future. It would match all messages, and the caller has probably used a smaller unit than seconds.
 fn check_passed(name: &str, second: i64, now_s: i64) -> Result<(), ApiError> {
     if second <= now_s.saturating_add_unsigned(CLOCK_AHEAD_MAX.as_secs()) {
         return Ok(());
@@ -92,14 +92,14 @@ const AGE_MIN_S: u64 = 3_600;
 /// Smallest limit for the size of a channel. Unit: bytes.
 const BYTES_MIN: u64 = 1_000_000;
 
-/// `POST /channel/retention`: sets the limits of one channel. Without any, the limits of its type apply again.
+/// `POST /channel/retention`: sets the limits of one channel. If the request has no limits, the configured ones apply again.
 pub async fn set(node: &dyn Node, request: ChannelRetention) -> Result<Status, ApiError> {
     let channel = named(node, (&request.login_uid, &request.channel_id), request.channel_type)?;
     if let Some(age) = request.max_age.filter(|age| *age > unix_ms().unsigned_abs() / 1000) {
         let text = format!("max_age: {age} s ago was before 1970. Seconds are expected, are these milliseconds? 0 is no limit");
         return Err(ApiError::Refused(text.into()));
     }
-    // COMPAT: smaller limits are accepted and raised to the smallest ones. 0 is no limit.
+    // COMPAT: a limit below the minimum is accepted, and raised to the minimum. 0 means no limit.
     let at_least = |limit: Option<u64>, least: u64| limit.map(|limit| if limit == 0 { 0 } else { limit.max(least) });
     let (id, key) = (channel.routing_id().to_owned(), row_of(&channel));
     let row = pb::RetentionRow {

@@ -1,4 +1,4 @@
-//! Bounds the memory of large answers: one budget for all that are being made or sent for backends, and one for clients.
+//! Limits the memory of large answers while they are built and sent. Answers for backends share one budget, and answers for clients share another.
 //!
 //! An answer takes memory from the budget as its messages arrive, and returns it when its last byte is sent. When the budget is used up, an answer
 //! drops its last read, waits, and reads it again. One answer at a time may exceed the budget, so that answers never deadlock.
@@ -20,7 +20,7 @@ struct Budget {
     kib_max: u32,
     /// Permit for the one answer that may exceed the budget.
     beyond: Semaphore,
-    /// Permits for reads whose replies have no memory from the budget yet.
+    /// Limits the reads whose replies are not yet counted in the budget.
     reads: Semaphore,
 }
 
@@ -40,7 +40,7 @@ struct Room {
     left: u32,
     taken: Option<SemaphorePermit<'static>>,
     beyond: Option<SemaphorePermit<'static>>,
-    /// Makes the reads of one answer wait for memory one after the other. The first one may get enough for all.
+    /// Makes the reads of one answer wait for memory one after the other. The first read may get enough memory for all of them.
     waiting: Option<Arc<Mutex<()>>>,
     turn: Weak<Turn>,
     /// See [`bytes_max`].
@@ -52,7 +52,7 @@ struct Room {
 pub struct Turn(parking_lot::Mutex<Option<OwnedSemaphorePermit>>);
 
 impl Turn {
-    /// Creates the turn of the answer that this task makes.
+    /// Wraps a permit, and attaches it to the answer that this task builds.
     pub fn new(permit: OwnedSemaphorePermit) -> Arc<Self> {
         let turn = Arc::new(Self(parking_lot::Mutex::new(Some(permit))));
         // Outside of a request nothing waits for memory.
@@ -60,7 +60,7 @@ impl Turn {
         turn
     }
 
-    /// Gives the permit back. Returns the semaphore for the next one.
+    /// Releases the permit. Returns its semaphore, so that a permit can be acquired again.
     fn pause(&self) -> Option<Arc<Semaphore>> {
         self.0.lock().take().map(|permit| Arc::clone(permit.semaphore()))
     }
@@ -145,13 +145,13 @@ pub async fn scope<F: Future>(work: F) -> F::Output {
     BUDGET.scope(work).await
 }
 
-/// Bytes of records after which the answer that this task makes ends early: [`SYNC_BYTES_MAX`], or less [for a client](for_client).
+/// Maximum size of the messages in the answer that this task builds: [`SYNC_BYTES_MAX`], or less [for a client](for_client).
 pub fn bytes_max() -> usize {
     ROOM.try_with(|room| room.borrow().bytes_max).unwrap_or(SYNC_BYTES_MAX)
 }
 
-/// Marks the request that this task answers as one on the port for clients, before anything is read for it. Its answer is smaller, and its memory
-/// comes from the budget of clients.
+/// Marks this task's request as a request on the port for clients. Call it before the first read. The answer then has a lower size limit, and uses
+/// the budget of clients.
 pub fn for_client() {
     // Outside of a request there is no answer.
     ROOM.try_with(|room| {
@@ -166,7 +166,8 @@ pub fn is_for_client() -> bool {
     ROOM.try_with(|room| std::ptr::eq(room.borrow().budget, &CLIENTS)).unwrap_or(false)
 }
 
-/// Reads a part of an answer, of `size` bytes, and repeats the read when it had to wait for memory. Outside of a request it only reads.
+/// Reads a part of an answer, and counts its `size` in the budget. If the budget is used up, waits for memory and reads again. Outside of a request,
+/// no budget applies.
 ///
 /// # Errors
 /// Errors of `read`.
@@ -253,8 +254,8 @@ mod tests {
         }
     }
 
-    /// Each answer alone is larger than the budget. All are made, and together they never hold more than the budget, one answer, and the replies that
-    /// have no memory from the budget yet.
+    /// Each answer alone is larger than the budget. All of them must finish. Their total memory must stay below the sum of the budget, one whole
+    /// answer, and the replies that are not yet counted.
     #[tokio::test]
     async fn large_answers_share_one_budget_and_all_of_them_end() {
         const PART: usize = 1 << 20;

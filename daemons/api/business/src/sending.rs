@@ -27,7 +27,7 @@ const NOT_SENT: &str = "发送消息失败！";
 const NOT_SETTLED: &str = "发送消息超时！";
 /// Text of a refused message in a batch, followed by the reason code.
 const REFUSED: &str = "消息被拒绝！reason ";
-/// In two languages, because it is for people who try this server before they move to it.
+/// In Chinese and English, because people read it while they migrate to this server.
 const IMPORTING: &str = "频道正在导入历史消息，暂时不能发送！ An import has closed this channel until it has the old messages; `wkctl import` shows how far it is, `wkctl import --stop` opens it";
 pub(crate) const BUSY: &str = "系统繁忙，请稍后重试！";
 
@@ -70,7 +70,7 @@ struct Outgoing {
     payload: Vec<u8>,
 }
 
-/// Way to send the message of a request to `/message/send`.
+/// How the message of a `/message/send` request is delivered.
 #[derive(Debug, PartialEq, Eq)]
 enum Plan {
     Channel(Outgoing),
@@ -100,7 +100,7 @@ pub async fn send(node: &dyn Node, request: MessageSend) -> Result<SendAnswer, A
     send_numbered(node, request, fresh_number()).await
 }
 
-/// Like [`send`]. `number` is the client number of a message without one. A retry uses the same number, so that the message is stored once.
+/// Like [`send`]. `number` is used as the client number if the request has none. A retry uses the same number, so that the message is stored once.
 ///
 /// # Errors
 /// Same as [`send`].
@@ -141,8 +141,8 @@ fn told_users(client_msg_no: String, (message_id, reason): (MessageId, Option<u8
     if reason.is_some() { told(client_msg_no, message_id, reason) } else { SendAnswer::Subscribers(Status::OK) }
 }
 
-/// `POST /message/sendbatch`: sends one person message to each user. If a user is illegal, or is not reached within [`SENDBATCH_TIME`], or the
-/// message to this user is refused, only this user fails. `number`: base of the client numbers of the messages. A retry uses the same one.
+/// `POST /message/sendbatch`: sends one person message to each user. An invalid uid or a refused message fails only for that user. Users whose
+/// message was not started within [`SENDBATCH_TIME`] fail too. `number`: base of the client numbers of the messages. A retry uses the same one.
 ///
 /// # Errors
 /// [`ApiError`] for an illegal request.
@@ -188,7 +188,7 @@ pub async fn send_batch(node: &dyn Node, request: MessageSendBatch, number: &str
     Ok(answer)
 }
 
-/// Checks a request in the order of the original, and builds internal ids. `number`: client number for a message without one.
+/// Validates a request, in the same order as the original server, and builds internal ids. `number`: client number, if the request has none.
 fn plan(request: MessageSend, number: String) -> Result<Plan, ApiError> {
     let refuse = |text| Err(ApiError::text(text));
     if request.payload.0.is_empty() {
@@ -298,7 +298,7 @@ pub fn fresh_number() -> String {
     format!("{}0", hex(&bytes))
 }
 
-/// Client number of the message at this place of a batch. The place is part of it, because a user may be named twice.
+/// Client number of the message at index `place` of a batch. It contains the index, because a batch may list a user twice.
 fn numbered(number: &str, place: usize) -> String {
     format!("{number:.24}{place:08x}0")
 }

@@ -68,7 +68,7 @@ pub fn span(seconds: u64) -> String {
     parts.iter().skip(first).map(|(count, unit)| format!("{count}{unit}")).collect()
 }
 
-/// Whether decoding has replaced invalid UTF-8 in these texts from an address or a form.
+/// Whether a URL or form had invalid UTF-8: `decoded` contains a replacement character that was not in `sent`.
 pub fn is_broken(sent: &str, decoded: &[&String]) -> bool {
     let replaced = decoded.iter().any(|text| text.contains(char::REPLACEMENT_CHARACTER));
     replaced && !sent.contains(char::REPLACEMENT_CHARACTER) && !sent.to_ascii_uppercase().contains("%EF%BF%BD")

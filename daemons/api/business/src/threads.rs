@@ -23,7 +23,7 @@ thread_local! {
     static LEAVES: Cell<Option<bool>> = const { Cell::new(None) };
 }
 
-/// Continues on another thread if this one belongs to the caller of [`Threads::begin_here`]. To be called before a long computation.
+/// Moves work that was started with [`Threads::begin_here`] to a thread of the pool. Call it before a long computation.
 pub async fn leave() {
     if LEAVES.get().is_some() {
         LEAVES.set(Some(true));
@@ -44,7 +44,7 @@ pub struct Threads {
 struct Pool {
     /// `None` only while it is dropped.
     runtime: Option<Runtime>,
-    /// Whether the threads have a lower priority. Then no work begins on the caller's thread.
+    /// Whether the threads have a lower priority. If so, work never starts on the caller's thread.
     is_behind: bool,
 }
 
@@ -69,7 +69,8 @@ impl Threads {
         }
     }
 
-    /// Creates threads for requests of clients. They have a lower priority than messages and backends, also when all clients come back at once.
+    /// Creates threads for requests of clients. They have a low priority, so that messages and backends are served first even when all clients
+    /// reconnect at once.
     ///
     /// # Errors
     /// See [`Threads::of_machine`].
@@ -77,7 +78,7 @@ impl Threads {
         let behind = || {
             // If this is refused, the requests compete with other threads.
             if let Err(err) = rustix::process::nice(CLIENT_STEPS) {
-                tracing::debug!(%err, "priority of a thread for clients");
+                tracing::debug!(%err, "cannot lower the priority of a thread for clients");
             }
         };
         let processors = available_parallelism().map_or(1, usize::from);
@@ -92,7 +93,7 @@ impl Threads {
         Self::build(count, "wk-request", false, || {})
     }
 
-    #[expect(clippy::disallowed_methods, reason = "one queue for all of them: no request waits behind the computation of another")]
+    #[expect(clippy::disallowed_methods, reason = "the threads share one queue, so that no request waits for a slow one")]
     fn build(count: usize, name: &str, is_behind: bool, begin: impl Fn() + Send + Sync + 'static) -> io::Result<Self> {
         let runtime = Builder::new_multi_thread().worker_threads(count).thread_name(name).on_thread_start(begin).build()?;
         Ok(Self { pool: Some(Arc::new(Pool { runtime: Some(runtime), is_behind })) })

@@ -8,7 +8,7 @@ use crate::dto::{DeviceQuit, OnlineStatus, Status, UpdateToken};
 use crate::error::{ApiError, INTERNAL, internal};
 use crate::node::Node;
 
-/// `POST /user/token`: the owner of the uid stores it and kicks older devices.
+/// `POST /user/token`: the worker that owns the uid stores the token and kicks older devices.
 ///
 /// # Errors
 /// [`ApiError`] for an illegal request or when the owner is out of reach.
@@ -46,7 +46,7 @@ fn check_token(request: &UpdateToken) -> Result<(), ApiError> {
 /// # Errors
 /// None. COMPAT: the original always answers 200. Failures are logged.
 pub async fn quit(node: &dyn Node, request: DeviceQuit) -> Result<Status, ApiError> {
-    // COMPAT: the original cuts the flag to a byte.
+    // COMPAT: the original truncates the flag to a byte.
     let device_flag = if request.device_flag == -1 { -1 } else { i32::from(request.device_flag.to_le_bytes()[0]) };
     if let Err(err) = node.quit(pb::QuitRequest { uid: request.uid, device_flag }).await {
         internal(INTERNAL, &err);
@@ -57,7 +57,7 @@ pub async fn quit(node: &dyn Node, request: DeviceQuit) -> Result<Status, ApiErr
 /// `POST /user/onlinestatus`: one entry per live connection, users in the order they were asked for.
 ///
 /// # Errors
-/// [`ApiError`] when an owner is out of reach or its presence is not complete.
+/// [`ApiError`] when a user worker cannot be reached, or does not yet know all connections of its users.
 pub async fn online(node: &dyn Node, uids: Vec<String>) -> Result<Vec<OnlineStatus>, ApiError> {
     let order: std::collections::HashMap<String, usize> = uids.iter().cloned().rev().zip((0..uids.len()).rev()).collect();
     let mut conns = node.online(uids).await.map_err(|err| internal("获取在线状态失败！", &err))?;

@@ -1,11 +1,11 @@
-//! State of the whole node in a few numbers, from the metrics of its processes (`docs/protocol/http.md` §9).
+//! Builds the answer of `/varz`: a summary of the node, from the metrics of its processes (`docs/protocol/http.md` §9).
 
 use crate::config::Config;
 use crate::dto::Variables;
 use crate::node::monitor::ProcessMetrics;
 use crate::text::span;
 
-/// The numbers of all processes together.
+/// Sums metrics over all processes.
 #[derive(Debug, Clone, Copy)]
 struct Sums<'a>(&'a [ProcessMetrics]);
 

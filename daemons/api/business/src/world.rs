@@ -47,7 +47,7 @@ pub struct World {
     state: Mutex<State>,
     /// Number of channels, conversations or messages in one answer. 0: all.
     page: usize,
-    /// The cluster daemon is of an earlier release, which does not find news.
+    /// The cluster daemon is of an earlier release, which rejects requests for conversations with new messages.
     pub is_old: AtomicBool,
 }
 

@@ -11,9 +11,9 @@ use crate::limits::{CHANGE_MEMBERS_MAX, SCAN_PAGE_MEMBERS};
 use crate::node::Node;
 
 impl Target<'_> {
-    /// Returns the commands that empty the list; the caller adds `kept` again. Members who leave are also removed by name, so that the channel
-    /// disappears from their conversations. If they are too many for one change, this function removes them itself, and the returned command only
-    /// clears the list.
+    /// Returns the commands that empty the member list. The caller then adds `kept` again. All other members are also removed by uid, so that the
+    /// channel disappears from their conversations. If there are too many for one change, this function removes them itself, and the returned command
+    /// only clears the list.
     pub(super) async fn drop_members(self, node: &dyn Node, kept: &[String], failed: &'static str) -> Result<Vec<pb::Command>, ApiError> {
         let members = read_list(node, pb::List::Subscribers, self.id, self.kind.0, failed).await?;
         let kept: HashSet<&str> = kept.iter().map(String::as_str).collect();

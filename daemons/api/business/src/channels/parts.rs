@@ -12,7 +12,7 @@ use crate::node::{Node, NodeError};
 use crate::text::unix_ms;
 
 impl Target<'_> {
-    /// Writes `first` and then the members, at most [`CHANGE_MEMBERS_MAX`] in each change.
+    /// Applies the commands in `first`, then adds or removes the members, at most [`CHANGE_MEMBERS_MAX`] in each change.
     pub async fn change_members(
         self,
         node: &dyn Node,
@@ -39,7 +39,7 @@ impl Target<'_> {
         if first.is_empty() { Ok(()) } else { self.change(node, first).await }
     }
 
-    /// Members of a long list that an earlier attempt has stored before its timeout. If the stored list has no other users, the command that
+    /// Returns the members of a long list that an earlier attempt stored before it timed out. If the stored list has no other users, the command that
     /// clears it is removed from `first`.
     async fn stored_before(
         self,

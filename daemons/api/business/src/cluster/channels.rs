@@ -118,7 +118,7 @@ async fn named(node: &dyn Node, wanted: &Wanted) -> Result<Vec<ChannelLine>, Nod
     Ok(fitting.map(|((line, _), _)| line).collect())
 }
 
-/// Adds the sizes of the lists and the newest message to these channels.
+/// Builds the entries for these channels, each with the sizes of its lists and its newest message.
 async fn describe(node: &dyn Node, found: &[Row]) -> Result<Vec<ChannelLine>, NodeError> {
     let mut lines = Vec::with_capacity(found.len());
     for some in found.chunks(QUERIES_PAGE / 4) {

@@ -1,4 +1,5 @@
-//! Pages of lists that begin with the newest entry, over tables that are sorted by key. All rows are read, and only the entries of the page are kept.
+//! Pagination of lists that are sorted newest first. The tables are sorted by key, so all rows are read, and only the entries of the page are kept.
+//! The *place* of an entry is its sort key, which is derived from its time.
 
 use std::collections::BTreeMap;
 
@@ -20,9 +21,9 @@ const PAGE: usize = 20;
 pub struct Paging {
     /// Maximum number of entries.
     pub limit: usize,
-    /// Place of the entry next to this page; 0: first page.
+    /// Place of the entry at which the previous page ended. 0: first page.
     pub(super) offset: i64,
-    /// The page has entries newer than `offset`, not older ones.
+    /// True: the page has the entries newer than `offset`. False: the older ones.
     pub(super) newer: bool,
 }
 
@@ -59,7 +60,7 @@ impl<T> Nearest<T> {
         }
     }
 
-    /// Whether the page is full. Entries that are farther from its start then cannot belong to it.
+    /// Whether the page is full. If it is, entries that are farther from `offset` cannot belong to it.
     pub(super) fn is_full(&self) -> bool {
         self.kept.len() > self.page.limit
     }

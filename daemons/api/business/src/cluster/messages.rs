@@ -18,11 +18,12 @@ use crate::node::NodeError;
 use crate::text::minute;
 
 const NOT_READ: &str = "查询消息失败！";
-/// Maximum number of candidates for the message beside a page, when its id was rounded.
+/// Maximum number of messages that are checked as candidates for a rounded `offset_message_id`.
 const BESIDE_MAX: u32 = 20;
 
 /// `GET /cluster/messages`: messages that match all filters, newest first. Channel type 0 means all channels with this id. Messages that are not
-/// found within [`SEARCH_TIME`] are left out. `id`: only messages that this id may mean; 0: all. `beside`: id of the message beside the page.
+/// found within [`SEARCH_TIME`] are left out. `id`: filter by message id, which may be rounded; 0: no filter. `beside`: id of the message at which
+/// the previous page ended.
 pub async fn search(
     from: Sources<'_>,
     mut wanted: pb::SearchRequest,
@@ -62,7 +63,7 @@ async fn fitting(from: Sources<'_>, wanted: pb::SearchRequest, until: Instant) -
     found.map_err(|err| internal(NOT_READ, &err))
 }
 
-/// Finds the id of the message beside a page. If a program has rounded the id, the sequence selects the
+/// Finds the exact id of the message at which the previous page ended. If a program has rounded the id, the sequence selects the
 /// right candidate. Otherwise the page could begin anywhere.
 async fn which(from: Sources<'_>, wanted: &pb::SearchRequest, beside: AskedId, seq: u32) -> Result<i64, ApiError> {
     let Some(ids) = range(beside) else { return Ok(beside.written) };

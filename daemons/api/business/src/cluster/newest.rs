@@ -1,4 +1,4 @@
-//! Rows of a table, newest first. The cluster daemon knows the age of each row, so it returns them in this order.
+//! Rows of a table, newest first. Normally the cluster daemon sorts them by age.
 
 use wk_proto::cluster::v1 as pb;
 

@@ -99,7 +99,7 @@ pub async fn devices_of(from: Sources<'_>, uid: &str) -> Result<Vec<Device>, Nod
     }
 }
 
-/// `GET /cluster/devices`: devices of one user or of all users. `flag`: only this class. `is_open`: the answer shows the tokens.
+/// `GET /cluster/devices`: devices of one user or of all users. `flag`: only this class. If `is_open` is set, the answer shows the tokens.
 pub async fn devices(from: Sources<'_>, uid: &str, flag: Option<u32>, page: Paging, is_open: bool) -> Result<Listed<DeviceLine>, ApiError> {
     let mut nearest = Nearest::to(page);
     let offer = |nearest: &mut Nearest<(String, u32, pb::DeviceRow)>, uid: &str, (class, row): Device| {

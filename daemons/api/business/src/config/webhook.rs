@@ -15,11 +15,11 @@ pub struct Webhook {
     pub endpoints: Vec<Endpoint>,
     /// `channel.subscriberCompressOfCount`: longer lists of receivers are compressed.
     pub compress_above: usize,
-    /// Time that a batch waits for more messages until it is full.
+    /// Time that a batch waits for more messages while it is not full.
     pub push_interval: Duration,
     /// Largest number of messages in one request, at least 1.
     pub batch_messages: usize,
-    /// Refusals after which a single event becomes a dead letter, if others are accepted between them. 0: never.
+    /// An event becomes a dead letter after this many refusals, provided that the backend accepts other events in between. 0: never.
     pub refusals_max: u32,
     /// Age of the oldest messages that can be sent again. 0: messages are not kept for this purpose, so only those that are still in the journal can
     /// be sent again.
@@ -51,7 +51,7 @@ pub struct Endpoint {
     pub keep_for: Duration,
 }
 
-/// Shows only the name, because the keys are secret, and the address may be.
+/// Shows only the name, because the keys are secret, and the address may contain secrets too.
 impl std::fmt::Debug for Endpoint {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Endpoint").field("name", &self.name).finish_non_exhaustive()

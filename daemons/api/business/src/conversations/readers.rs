@@ -89,7 +89,7 @@ async fn members(node: &dyn Node, channel: &ChannelKey, after: &str, limit: u32)
     Ok((with(uids, named.filter(|named| *named > after), reply.more), reply.more))
 }
 
-/// Inserts `named` into a page of a sorted list, unless `more` pages follow and the user belongs on a later one.
+/// Inserts `named`, the user in the channel's id, into a sorted page of members. Does nothing if this user belongs on a later page.
 fn with(mut uids: Vec<String>, named: Option<&str>, more: bool) -> Vec<String> {
     if let Some(named) = named
         && let Err(place) = uids.binary_search_by(|uid| uid.as_str().cmp(named))
@@ -105,7 +105,7 @@ async fn of(node: &dyn Node, channel: &ChannelKey, uids: Vec<String>) -> Result<
     let last = pb::Query { of: Some(pb::query::Of::LastSeq(reference(channel))) };
     let queries = [last].into_iter().chain(uids.iter().map(|uid| row_query(uid, channel))).collect();
     let (online, answers) = join!(node.online(uids.clone()), answers(node, queries));
-    let online = online.inspect_err(|err| tracing::debug!(%err, "members of a channel: who is online")).ok();
+    let online = online.inspect_err(|err| tracing::debug!(%err, "cannot read which members are online")).ok();
     let online = online.map(|conns| conns.into_iter().map(|conn| conn.uid).collect::<HashSet<_>>());
     let mut answers = answers?.into_iter();
     let last = answers.next().map_or(0, |answer| u32::try_from(answer.number).unwrap_or(u32::MAX));

@@ -44,7 +44,7 @@ fn page(count: usize, page: i64, size: i64) -> Range<usize> {
     start..start.saturating_add(size).min(count)
 }
 
-/// `POST /conversation/sync`: returns conversations with new messages, from the `user_max` newest ones.
+/// `POST /conversation/sync`: returns the conversations that have new messages. Only the `user_max` newest conversations are considered.
 pub async fn sync(node: &dyn Node, turns: &Turns, user_max: usize, request: ConversationSync) -> Result<Vec<Conversation>, ApiError> {
     let uid = request.uid.as_str();
     check_uid(uid, UID_EMPTY)?;
@@ -63,7 +63,7 @@ pub async fn sync(node: &dyn Node, turns: &Turns, user_max: usize, request: Conv
     with_streams(node, conversations).await
 }
 
-/// Reads heads and messages of the conversations that came without them, and sorts all conversations afterwards.
+/// Reads the heads and messages that are still missing in `news`, and then sorts all conversations.
 async fn at_once(
     node: &dyn Node,
     request: &ConversationSync,
@@ -119,7 +119,7 @@ fn limit(count: i64) -> Option<u32> {
 
 /// Conversations for an answer.
 enum Selection {
-    /// All conversations of the user, in any order, or only those with news. All fit in the answer, so they need not be sorted first.
+    /// All conversations of the user, in any order, or only those with new messages. All fit in the answer, so they need not be sorted first.
     All(Vec<pb::News>),
     /// Selected conversations, in the order of the answer.
     Sorted(Vec<ConversationEntry>),
@@ -138,11 +138,11 @@ fn news_of(request: &ConversationSync, user_max: usize, limit: u32) -> pb::NewsR
     }
 }
 
-/// Selects the conversations of a page. The first page decides the order of the next pages. Those leave
-/// out conversations that were removed in the meantime.
+/// Selects the conversations of a page. The first page fixes the order for the later pages. Later pages leave out conversations that were removed in
+/// the meantime.
 async fn page_of(node: &dyn Node, turns: &Turns, user_max: usize, request: &ConversationSync, limit: u32) -> Result<Selection, NodeError> {
     let uid = request.uid.as_str();
-    // A first page may have place for all conversations.
+    // All conversations may fit on the first page.
     let most = if request.page == 1 { page(user_max, 1, request.page_size).end } else { user_max };
     if request.page <= 1
         && let Some(news) = news(node, news_of(request, most, limit)).await?
@@ -168,7 +168,7 @@ async fn page_of(node: &dyn Node, turns: &Turns, user_max: usize, request: &Conv
         return Ok(Selection::All(rows.into_iter().map(news).collect()));
     }
     let mut lines = ordered(node, uid, rows).await?;
-    // Conversations without visible messages take no place on a page.
+    // Conversations without visible messages do not count towards the size of a page.
     lines.retain(|line| line.head.last > line.position().hidden(&line.head));
     lines.truncate(user_max);
     let range = page(lines.len(), request.page, request.page_size);

@@ -1,4 +1,4 @@
-//! Sequences of user actions on conversations. After each step, every answer must match the definition.
+//! Tests sequences of user actions on conversations. After each step, every answer must match a reference model.
 
 use std::sync::atomic::Ordering;
 
@@ -13,7 +13,7 @@ use crate::world::{World, group};
 
 const USERS: [&str; 4] = ["u1", "u2", "u3", "u4"];
 
-/// Three groups and three pairs.
+/// Three groups and three personal chats.
 fn channels() -> Vec<ChannelKey> {
     let pair = |a: &str, b: &str| ChannelKey::new(person_channel_id(a, b), ChannelType::PERSON);
     vec![group("a"), group("b"), group("c"), pair("u1", "u2"), pair("u1", "u3"), pair("u2", "u3")]
@@ -45,7 +45,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The api over a cluster in memory, and what its answers must be.
+/// The api on an in-memory cluster, and the model that gives the expected answers.
 struct Side {
     world: World,
     turns: Turns,
@@ -58,7 +58,7 @@ impl Side {
         Self { world: World::new(page), turns, model: Model::default() }
     }
 
-    /// Stores a message. For the first one of a pair, also creates the conversations, as the channel worker does.
+    /// Stores a message. For the first message of a personal chat, also creates the conversations, as the channel worker does.
     fn send(&mut self, from: &str, log: &ChannelKey) {
         let before = self.world.last(log);
         let base = ChannelKey::new(log.routing_id(), log.kind);
@@ -137,7 +137,7 @@ impl Side {
         }
     }
 
-    /// All answers for a user: everything at once, page by page, only what is unread, only what a client lacks.
+    /// Checks a user's conversations, read in four ways: all at once, page by page, only unread messages, and only messages that the client lacks.
     async fn check(&self, uid: &str) {
         let expected = self.model.conversations(uid);
         let all = ConversationSync { uid: uid.to_owned(), msg_count: 3, ..ConversationSync::default() };
@@ -178,7 +178,7 @@ impl Side {
     }
 }
 
-/// The channel as a user names it. `None` for a pair of other users.
+/// The channel as a user names it. `None` for a personal chat of two other users.
 fn outside(uid: &str, channel: &ChannelKey) -> Option<(String, u8)> {
     let id = match channel.kind {
         ChannelType::PERSON => wk_types::channel::person_peer(&channel.id, uid)?,
@@ -292,7 +292,8 @@ async fn a_user_who_reads_learns_how_much_is_left_when_something_has_changed() {
     assert_eq!([read(1, None).await, read(4, None).await, read(0, None).await], [Some(1), None, Some(0)]);
 }
 
-/// The order of the first page is kept for a while. A user who comes onto the deny list meanwhile has the conversation for commands only.
+/// The order of the first page is kept for a while. If the user is put on the deny list during this time, the conversation is only for commands, and
+/// must not be listed.
 #[tokio::test]
 async fn a_later_page_has_no_conversation_that_is_for_commands() {
     let side = Side::new(0);

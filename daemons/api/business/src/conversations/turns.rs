@@ -20,7 +20,8 @@ pub struct Turns(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     all: Arc<Semaphore>,
-    /// One lock for each bucket of users: a user has one read at a time, and memory does not grow with users. The last lock is for lists.
+    /// One lock for each bucket of users. So each user has one read at a time, and memory does not grow with the number of users. The last lock is
+    /// for [`Turns::take_list`].
     users: Box<[tokio::sync::Mutex<()>]>,
     /// Locked for a few instructions only.
     orders: Mutex<Orders>,
@@ -102,7 +103,8 @@ impl Orders {
         self.by_uid.get(uid).map(|(_, order)| Arc::clone(order))
     }
 
-    /// Drops expired orders, and the oldest ones while there are too many channels. The next page of such a user is cut from a new order.
+    /// Drops expired orders, and the oldest ones while there are too many channels. If a user's order was dropped, the conversations are sorted again
+    /// for the next page.
     fn forget(&mut self, now: Instant) {
         while let Some((at, uid)) = self.ages.front() {
             if self.channels <= ORDERED_CHANNELS_MAX && now.saturating_duration_since(*at) < ORDER_KEPT_FOR {

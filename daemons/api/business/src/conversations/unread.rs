@@ -19,7 +19,7 @@ impl Position {
         head.last.saturating_sub(floor).saturating_sub(head.gone)
     }
 
-    /// Read position that clients get. A user who writes a message has read those before it.
+    /// Read position that is reported to clients. A user who writes a message has read those before it.
     pub(crate) fn read_to(self, head: &Head) -> u32 {
         self.read.max(head.own)
     }
@@ -30,8 +30,8 @@ impl Position {
     }
 }
 
-/// Read position that leaves `unread` messages unread. `head` says where these messages begin, because some sequences are skipped and have no
-/// message. COMPAT: if more are requested than exist, only one message becomes unread. A negative number counts as 0.
+/// Read position that leaves `unread` messages unread. The first of these messages is taken from `head.from`, because some sequences are skipped and
+/// have no message. COMPAT: if more are requested than exist, only one message becomes unread. A negative number counts as 0.
 pub(crate) fn read_for(head: &Head, unread: i64) -> u32 {
     match u32::try_from(unread.max(0)) {
         Ok(unread) if unread <= head.last => (head.last - unread).min(head.from.checked_sub(1).unwrap_or(u32::MAX)),

@@ -1,8 +1,8 @@
 //! Message ids in requests.
 //!
 //! An id has 63 bits. Programs whose numbers are doubles (JavaScript, Lua, many JSON libraries) round it when they read an answer, and send back the
-//! rounded number. Such a number stands for every id that has the same double. Other programs send the double as a whole number, or as a text. These
-//! digits may be the exact id. Only if no message has that id, they stand for the other ids with this double.
+//! rounded number. Such a number stands for every id that has the same double. Other programs convert the double to an integer or to a string. Such a
+//! value may also be an exact id, so it is looked up first. If no message has that id, the value stands for all ids with the same double.
 
 use utoipa::openapi::schema::{ObjectBuilder, OneOfBuilder, Type};
 use utoipa::openapi::{RefOr, Schema};
@@ -10,13 +10,13 @@ use utoipa::openapi::{RefOr, Schema};
 use super::decode::{Decode, DecodeError, FieldPath};
 use super::scan::Node;
 
-/// Doubles hold every integer below this number.
+/// A double represents every integer below this number exactly.
 const ROUNDED_FROM: u64 = 1 << 53;
-/// Expected value in error texts. A text of digits is accepted like a number.
+/// Name of the expected value in error texts.
 const KIND: &str = "a message id";
 /// Maximum number of characters that an error quotes from a wrong text.
 const QUOTED_MAX: usize = 40;
-/// Minimum number of digits that programs write for a number with an exponent: Lua, and PHP with its old `precision`.
+/// Programs write at least this many digits for a number with an exponent. Lua, and PHP with its old `precision`, write the fewest.
 const DIGITS_MIN: usize = 14;
 
 /// Message id in a request: the range from `first` to `last`. It contains one id, unless the number may have been rounded.
@@ -38,7 +38,7 @@ impl AskedId {
         Self { written: id, first: id, last: id, is_second: false }
     }
 
-    /// Returns the ids to look for first: only the written id, unless it was certainly rounded. Changes use no other ids.
+    /// Returns the ids to look for first: only the written id, unless it was certainly rounded. Requests that change data use only these ids.
     #[must_use]
     pub fn first_guess(self) -> Self {
         if self.is_second { Self::exact(self.written) } else { self }
@@ -75,7 +75,8 @@ impl AskedId {
         Some(if is_rounded { Self::rounded(written, double, 0) } else { Self::digits(written) })
     }
 
-    /// Handles digits that are the exact id, or come from a double: Go and Java convert it to an integer, JavaScript prints it into a text.
+    /// Handles an integer that is either the exact id, or was converted from a double. Go and Java cast the double to an integer, and JavaScript
+    /// formats it as a string.
     fn digits(written: i64) -> Self {
         let double = written as f64;
         let may_be_rounded =
@@ -152,7 +153,7 @@ mod tests {
     use super::*;
     use crate::dto::decode;
 
-    /// Of a stock of consecutive ids, which have one double together.
+    /// One of several consecutive ids that are all rounded to the same double.
     const ID: i64 = 2_134_882_005_774_475_265;
 
     fn ids(body: &str) -> Vec<AskedId> {
@@ -162,7 +163,7 @@ mod tests {
     #[test]
     fn digits_are_one_id_before_they_are_others() {
         assert_eq!(ids(&format!(r#"["{ID}"," 7 ","-1"]"#)), [ID, 7, -1].map(AskedId::exact));
-        // Into a text by JavaScript; cut to an integer by Go and Java.
+        // The double as JavaScript formats it, and as Go and Java cast it to an integer.
         for body in [r#"["2134882005774475300"]"#, r#"["2134882005774475264"]"#, "[2134882005774475264]"] {
             let asked = ids(body)[0];
             assert_eq!(asked.first_guess(), AskedId::exact(asked.written), "{body}");
@@ -192,7 +193,7 @@ mod tests {
         let rounded = ids("[2134882005774475300]")[0];
         assert!(rounded.may_be(ID) && rounded.may_be(ID - 1) && !rounded.is_exact());
         assert_eq!((rounded.first, rounded.last), (2_134_882_005_774_475_136, 2_134_882_005_774_475_392));
-        // What no double prints was not rounded, and small numbers never are.
+        // Digits that no double can produce are an exact id. Small numbers are always exact.
         assert_eq!(
             ids(&format!("[{ID},{},9007199254740991,0,null]", ID + 1)),
             [ID, ID + 1, 9_007_199_254_740_991, 0, 0].map(AskedId::exact)
@@ -215,7 +216,7 @@ mod tests {
                 assert!(asked.may_be(ID) && !asked.is_second && asked.last - asked.first <= 100_000, "{body}: {asked:?}");
             }
         }
-        // A number that was never an id is no wide net.
+        // A number with few digits must not match a wide range of ids.
         assert!(ids("[2.1e18]")[0].last - ids("[2.1e18]")[0].first <= 100_000);
         assert_eq!(ids("[1e2,12.0]"), [100, 12].map(AskedId::exact));
     }

@@ -11,9 +11,9 @@ request! {
         /// User.
         #[schema(min_length = 1)]
         uid: String,
-        /// So long it holds. Left out: until it is lifted.
+        /// Duration of the ban or mute. Unit: s. If it is missing, the ban or mute lasts until it is lifted.
         seconds: Option<u64>,
-        /// Why, for operators. The user is not told.
+        /// Reason, for operators. The user does not see it.
         reason: String,
     }
 }
@@ -35,7 +35,7 @@ pub struct BarredUsers {
     pub status: u32,
     /// The newest first.
     pub bans: Vec<BarredUser>,
-    /// There are more: the next `from`.
+    /// Value of `from` for the next page. Missing on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<i64>,
 }
@@ -47,12 +47,12 @@ pub struct BarredUser {
     pub uid: String,
     /// `ban` or `mute`.
     pub kind: &'static str,
-    /// Unit: s since 1970.
+    /// Start time. Unit: s since 1970.
     pub since: i64,
-    /// It ends by itself at this time; 0: when it is lifted. Unit: s since 1970.
+    /// End time. 0: the ban or mute lasts until it is lifted. Unit: s since 1970.
     pub until: i64,
-    /// Why; may be empty.
+    /// Reason. May be empty.
     pub reason: String,
-    /// Name of an operator; empty: a backend.
+    /// Name of the operator who set it. Empty if a backend set it.
     pub by: String,
 }

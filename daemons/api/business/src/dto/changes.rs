@@ -6,7 +6,7 @@ use super::decode::{Decode, DecodeError, FieldPath, request};
 use super::scan::Node;
 use super::{AskedId, Blob, MessageResp};
 
-/// Number that answers write as text. Requests may have it as text or as a number. `None`: it is missing, or an empty text.
+/// Number that is a string in answers. In requests it may be a string or a number. `None`: it is missing, or an empty text.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Digits(pub Option<u64>);
 
@@ -27,9 +27,9 @@ impl Decode for Digits {
 /// Position in the list of edits: `TIME` or `TIME.EPOCH`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct EditCursor {
-    /// Time of the last edit that the client knows; `None`: it wants a cursor only. Unit: ms since 1970.
+    /// Time of the last edit that the client knows; `None`: the client wants only a cursor. Unit: ms since 1970.
     pub after_ms: Option<u64>,
-    /// Epoch of the messages when the cursor was made. `None`: the client does not say it.
+    /// Content epoch when the cursor was created. It changes when a backup is restored. `None`: the client did not send it.
     pub epoch: Option<u64>,
 }
 
@@ -53,26 +53,26 @@ request! {
     #[schema(example = json!({"channel_id": "group1", "channel_type": 2, "message_id": "2134882005774475264", "expected_version": "0",
         "expected_content_epoch": "0", "request_id": "request1", "payload": "eyJ0eXBlIjoxLCJjb250ZW50IjoiaGVsbG8ifQ=="}))]
     MessageUpdate as "" {
-        /// One of the two people of a person channel; makes its internal id.
+        /// For a person channel (type 1): one of its two users. `channel_id` is the other one.
         login_uid: String,
         /// Channel; for type 1 the other user.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
-        /// Message, as text or as a number. A number that may have been rounded is refused when it could mean several messages.
+        /// Message id, as text or as a number. A number that may have been rounded is refused when it could mean several messages.
         #[schema(value_type = String, min_length = 1)]
         message_id: AskedId,
-        /// The same, as answers call it; counts before `message_id`.
+        /// The message id under the name that it has in answers. It takes precedence over `message_id`.
         message_idstr: Option<AskedId>,
-        /// `version` of the text that the editor has seen; `"0"` when it had none.
+        /// `version` of the message as the editor has seen it. `"0"` if the message was never edited.
         #[schema(value_type = String, min_length = 1)]
         expected_version: Digits,
-        /// Header `X-WK-Content-Epoch` of the answer that had this text. Empty: not compared.
+        /// Header `X-WK-Content-Epoch` of the answer that contained the message. Empty: not compared.
         #[schema(value_type = String)]
         expected_content_epoch: Digits,
-        /// Any text of at most 128 bytes. The same request again, with this id, gets the same answer.
+        /// Any text of at most 128 bytes. A retry with the same id gets the same answer.
         request_id: String,
         /// Base64: the whole new payload, at most 1 MiB.
         #[schema(value_type = String, format = Byte, min_length = 1)]
@@ -83,11 +83,11 @@ request! {
 /// An edit that was stored.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct UpdatedMessage {
-    /// Message, as text.
+    /// Message id, as text.
     pub message_id: String,
-    /// Its position in the log of the channel, as text.
+    /// Position of the message in the log of the channel, as text.
     pub message_seq: String,
-    /// Number of its edits, as text.
+    /// Number of edits of the message, as text.
     pub version: String,
     /// Time of the edit. Unit: ms since 1970.
     pub updated_at_ms: i64,
@@ -97,18 +97,18 @@ request! {
     /// `POST /channel/messageupdates`.
     #[schema(example = json!({"channel_id": "group1", "channel_type": 2, "update_cursor": "0"}))]
     MessageUpdates as "" {
-        /// User who reads; makes the internal id of a person channel.
+        /// User who reads. For a person channel (type 1), `channel_id` is the other user.
         login_uid: String,
         /// Channel; for type 1 the other user.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
         /// `next_update_cursor` of the last answer; `"0"`: all edits. Empty: only a cursor is wanted.
         #[schema(value_type = String)]
         update_cursor: EditCursor,
-        /// Messages at most: 100 when 0, 200 at most.
+        /// Maximum number of messages, at most 200. 0 means 100.
         limit: u32,
     }
 }
@@ -120,9 +120,9 @@ pub struct UpdatedMessages {
     pub updates: Vec<MessageResp>,
     /// Cursor for the next request.
     pub next_update_cursor: String,
-    /// There are more: ask at once.
+    /// There are more edits: send the next request immediately.
     pub more: bool,
-    /// The request had no cursor, or one from before a restore: read the history after this answer.
+    /// True if the request had no cursor, or a cursor from before a backup was restored. The client must then reload the history.
     pub reset_required: bool,
 }
 

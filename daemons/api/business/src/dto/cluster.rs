@@ -1,5 +1,5 @@
-//! Answers about the cluster, for managers and tools (`docs/protocol/http.md` §11). Times without a unit are ns since 1970. A member `…_format` has
-//! the same value as a text, in UTC. Counts that this server does not have are 0.
+//! Answers about the cluster, for managers and tools (`docs/protocol/http.md` §11). Times without a unit are ns since 1970. A field `x_format` is the
+//! field `x` as readable text, with times in UTC. Values that this server does not count are 0.
 
 use serde::Serialize;
 
@@ -10,10 +10,10 @@ request! {
     /// `POST /cluster/{slots,channels}/…/migrate`.
     #[schema(example = json!({"migrate_from": 1001, "migrate_to": 1002}))]
     Migrate as "" of (r#"struct { MigrateFrom uint64 "json:\"migrate_from\""; MigrateTo uint64 "json:\"migrate_to\"" }"#) {
-        /// Node that has it.
+        /// Id of the source node.
         #[schema(minimum = 1)]
         migrate_from: u64,
-        /// Node that gets it.
+        /// Id of the target node.
         #[schema(minimum = 1)]
         migrate_to: u64,
     }
@@ -31,13 +31,13 @@ request! {
 /// A node.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct NodeLine {
-    /// Number.
+    /// Node id.
     pub id: u16,
-    /// 1: leads the cluster.
+    /// 1: this node leads the cluster.
     pub is_leader: u8,
-    /// 0 replica.
+    /// 0: replica.
     pub role: u8,
-    /// For other nodes.
+    /// Address at which other nodes reach this node.
     pub cluster_addr: String,
     /// Base URL of the HTTP API.
     pub api_server_addr: String,
@@ -45,99 +45,99 @@ pub struct NodeLine {
     pub online: u8,
     /// 0 or 1.
     pub allow_vote: u8,
-    /// Slots it holds.
+    /// Number of slots that the node stores.
     pub slot_count: u16,
     /// Term of the cluster's leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub term: Option<u64>,
-    /// Slots it leads.
+    /// Number of slots that the node leads.
     pub slot_leader_count: u16,
-    /// `1d2h3m4s`.
+    /// Uptime, such as `1d2h3m4s`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub uptime: Option<String>,
-    /// Changes of the cluster's configuration so far.
+    /// Number of changes of the cluster's configuration so far.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub config_version: Option<u64>,
-    /// 3 joined.
+    /// 3: the node has joined the cluster.
     pub status: u8,
-    /// The same in words.
+    /// `status` as text.
     pub status_format: &'static str,
 }
 
-/// A slot: the part of all keys that has the same hash.
+/// A slot: one hash partition of all keys.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct SlotLine {
-    /// Number.
+    /// Slot number.
     pub id: u16,
-    /// Node.
+    /// Id of the leader node.
     pub leader_id: u64,
-    /// Of the leader.
+    /// Term of the leader.
     pub term: u64,
-    /// Nodes.
+    /// Ids of the nodes with a replica.
     pub replicas: Vec<u16>,
     /// Not counted: 0.
     pub channel_count: u32,
-    /// Last entry of its log, which it shares with other slots.
+    /// Index of the last log entry. Several slots share one log.
     pub log_index: u64,
-    /// 0 normal, 1 without a leader.
+    /// 0: normal. 1: the slot has no leader.
     pub status: u8,
-    /// The same in words.
+    /// `status` as text.
     pub status_format: &'static str,
 }
 
-/// Where the log of a slot stands.
+/// State of the log of a slot.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct SlotState {
-    /// Number.
+    /// Slot number.
     pub id: u16,
-    /// Node.
+    /// Id of the leader node.
     pub leader_id: u64,
-    /// Of the leader.
+    /// Term of the leader.
     pub term: u64,
-    /// Nodes.
+    /// Ids of the nodes with a replica.
     pub replicas: Vec<u16>,
-    /// Last entry.
+    /// Index of the last log entry.
     pub log_max_index: u64,
-    /// Last entry of the leader.
+    /// Index of the leader's last log entry.
     pub leader_log_max_index: u64,
-    /// Last entry that took effect.
+    /// Index of the last applied entry.
     pub applied_index: u64,
 }
 
 /// A slot on one node.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct SlotReplica {
-    /// Node.
+    /// Id of the node with this replica.
     pub replica_id: u16,
-    /// Node.
+    /// Id of the leader node.
     pub leader_id: u64,
     /// 0 or 1.
     pub running: u8,
-    /// Last entry.
+    /// Index of the last log entry.
     pub last_log_seq: u64,
     /// Not recorded: 0.
     pub last_log_time: u64,
-    /// Of the leader.
+    /// Term of the leader.
     pub term: u64,
-    /// Last entry that took effect.
+    /// Index of the last applied entry.
     pub applied_index: u64,
-    /// Last entry that a majority has.
+    /// Index of the last committed entry.
     pub committed_index: u64,
-    /// Of the cluster's configuration.
+    /// Version of the cluster's configuration.
     pub conf_version: u64,
-    /// What it is there.
+    /// Role of this replica.
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = SlotPart)]
     pub part: Option<SlotPart>,
 }
 
-/// Only in the list of replicas.
+/// Fields that appear only in the list of replicas.
 #[derive(Debug, Clone, Copy, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct SlotPart {
-    /// 3 leader.
+    /// 3: leader.
     #[schema(required = false)]
     pub role: u8,
-    /// The same in words.
+    /// `role` as text.
     #[schema(required = false)]
     pub role_format: &'static str,
     /// Not recorded: empty.
@@ -145,21 +145,21 @@ pub struct SlotPart {
     pub last_log_time_format: &'static str,
 }
 
-/// The cluster's configuration. Members that are 0 or empty are left out.
+/// The cluster's configuration. Fields that are 0 or empty are left out.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterInfo {
-    /// Changes so far.
+    /// Number of changes so far.
     pub version: u64,
-    /// Slots.
+    /// Number of slots.
     pub slot_count: u16,
-    /// Nodes that should have a slot.
+    /// Configured number of replicas of each slot.
     pub slot_replica_count: u32,
-    /// Nodes that should have a channel.
+    /// Configured number of replicas of each channel.
     pub channel_replica_count: u32,
-    /// Of the leader.
+    /// Term of the leader.
     pub term: u64,
-    /// Members.
+    /// Nodes of the cluster.
     pub nodes: Vec<InfoNode>,
     /// All slots.
     pub slots: Vec<InfoSlot>,
@@ -169,9 +169,9 @@ pub struct ClusterInfo {
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct InfoNode {
-    /// Number.
+    /// Node id.
     pub id: u16,
-    /// For other nodes.
+    /// Address at which other nodes reach this node.
     pub cluster_addr: String,
     /// Base URL of the HTTP API.
     pub api_server_addr: String,
@@ -179,21 +179,21 @@ pub struct InfoNode {
     pub online: bool,
     /// Takes part in elections.
     pub allow_vote: bool,
-    /// 3 joined.
+    /// 3: the node has joined the cluster.
     pub status: u8,
 }
 
 /// See [`ClusterInfo`].
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct InfoSlot {
-    /// Number.
+    /// Slot number.
     #[serde(skip_serializing_if = "is_first")]
     pub id: u16,
-    /// Node.
+    /// Id of the leader node.
     pub leader: u64,
-    /// Of the leader.
+    /// Term of the leader.
     pub term: u64,
-    /// Nodes.
+    /// Ids of the nodes with a replica.
     pub replicas: Vec<u16>,
 }
 
@@ -205,15 +205,15 @@ fn is_first(id: &u16) -> bool {
 /// A page of a replicated log.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct LogPage {
-    /// For the page with older entries.
+    /// Cursor for the page with older entries.
     pub next: u64,
-    /// For the page with newer entries.
+    /// Cursor for the page with newer entries.
     pub pre: u64,
-    /// Last entry that took effect.
+    /// Index of the last applied entry.
     pub applied: u64,
-    /// Last entry.
+    /// Index of the last log entry.
     pub last: u64,
-    /// 1: there are older ones.
+    /// 1: there are older entries.
     pub more: u8,
     /// Newest first.
     pub logs: Vec<LogLine>,
@@ -224,149 +224,149 @@ pub struct LogPage {
 pub struct LogLine {
     /// The index as text.
     pub id: String,
-    /// Its place.
+    /// Position in the log.
     pub index: u64,
-    /// Of the leader that wrote it.
+    /// Term of the leader that wrote the entry.
     pub term: u64,
     /// Kind of change.
     pub cmd: String,
     /// Who or what was changed, without values.
     pub data: String,
-    /// For people; empty: not recorded.
+    /// Time of the entry as text. Empty: it was not recorded.
     pub time_format: String,
 }
 
 /// Channels with messages.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct PlacedChannels {
-    /// All that fit.
+    /// Number of channels that match the filter.
     pub total: usize,
     /// 1: there are more in this direction.
     pub more: u8,
-    /// As `total`: a channel needs no process of its own.
+    /// Equal to `total`, because channels are always running.
     pub running: usize,
     /// Newest first.
     pub data: Vec<PlacedChannel>,
 }
 
-/// Where a channel lives.
+/// A channel and the nodes that store it.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct PlacedChannel {
     /// Internal id.
     pub channel_id: String,
-    /// Type.
+    /// Channel type.
     pub channel_type: u32,
-    /// The same in words.
+    /// `channel_type` as text.
     pub channel_type_format: String,
-    /// Nodes.
+    /// Number of replicas.
     pub replica_count: usize,
-    /// Nodes.
+    /// Ids of the nodes with a replica.
     pub replicas: Vec<u16>,
-    /// Node.
+    /// Id of the leader node.
     pub leader_id: u16,
     /// Always 1.
     pub term: u8,
     /// Slot.
     pub slot_id: u16,
-    /// Node.
+    /// Id of the node that leads the slot.
     pub slot_leader_id: u16,
     /// Newest sequence.
     pub last_message_seq: u32,
-    /// Its time, for people.
+    /// Time of the newest message, as text.
     pub last_append_time: String,
     /// Always 1.
     pub active: u8,
-    /// The same in words.
+    /// `active` as text.
     pub active_format: &'static str,
-    /// 0 normal.
+    /// 0: normal.
     pub status: u8,
-    /// The same in words.
+    /// `status` as text.
     pub status_format: &'static str,
-    /// 0: it does not move.
+    /// Always 0: channels are not migrated.
     pub migrate_from: u8,
-    /// 0: it does not move.
+    /// Always 0: channels are not migrated.
     pub migrate_to: u8,
-    /// Oldest message that is kept.
+    /// Time of the oldest stored message.
     pub created_at: i64,
-    /// As `created_at`.
+    /// Equal to `created_at`.
     pub updated_at: i64,
-    /// For people.
+    /// `created_at` as text.
     pub created_at_format: String,
-    /// For people.
+    /// `updated_at` as text.
     pub updated_at_format: String,
 }
 
-/// The place of one channel.
+/// Replica configuration of one channel.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct ChannelPlace {
     /// Internal id.
     pub channel_id: String,
-    /// Type.
+    /// Channel type.
     pub channel_type: u8,
-    /// Nodes that should have it.
+    /// Configured number of replicas.
     pub replica_max_count: u32,
-    /// Nodes.
+    /// Ids of the nodes with a replica.
     pub replicas: Vec<u16>,
-    /// Node. COMPAT: misspelt.
+    /// Id of the leader node. COMPAT: the name is misspelt, as in the original.
     pub learder_id: u16,
     /// Always 1.
     pub term: u8,
     /// Always 1.
     pub conf_version: u8,
-    /// Oldest message that is kept. RFC 3339.
+    /// Time of the oldest stored message. RFC 3339.
     pub created_at: String,
-    /// As `created_at`.
+    /// Equal to `created_at`.
     pub updated_at: String,
 }
 
 /// A channel on one node.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct ChannelReplica {
-    /// Node.
+    /// Id of the node with this replica.
     pub replica_id: u16,
-    /// Node.
+    /// Id of the leader node.
     pub leader_id: u16,
     /// Always 1.
     pub running: u8,
     /// Newest sequence.
     pub last_msg_seq: u32,
-    /// Its time.
+    /// Time of the newest message.
     pub last_msg_time: i64,
     /// Always 1.
     pub term: u8,
     /// Always 1.
     pub conf_version: u8,
-    /// What it is there.
+    /// Role of this replica.
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = ChannelPart)]
     pub part: Option<ChannelPart>,
 }
 
-/// Only in the list of replicas.
+/// Fields that appear only in the list of replicas.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct ChannelPart {
-    /// 3 leader.
+    /// 3: leader.
     #[schema(required = false)]
     pub role: u8,
-    /// The same in words.
+    /// `role` as text.
     #[schema(required = false)]
     pub role_format: &'static str,
-    /// Since the newest message: `1m4s`.
+    /// Time since the newest message, such as `1m4s`.
     #[schema(required = false)]
     pub last_msg_time_format: String,
 }
 
-/// Where the log of a channel stands.
+/// State of the log of a channel.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct ChannelState {
     /// Internal id.
     pub channel_id: String,
-    /// Type.
+    /// Channel type.
     pub channel_type: u8,
-    /// 0: it has no messages.
+    /// 0: the channel has no messages.
     pub running: u8,
     /// Newest sequence.
     pub last_msg_seq: u32,
-    /// Its time.
+    /// Time of the newest message.
     pub last_msg_time: i64,
 }

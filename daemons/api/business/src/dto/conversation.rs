@@ -12,22 +12,22 @@ request! {
         /// User.
         #[schema(min_length = 1)]
         uid: String,
-        /// The same user again: messages have the `channel_id` of their conversation, also those that the user has got.
+        /// If this equals `uid`, all messages have the `channel_id` of their conversation, including those that the user has received.
         login_uid: String,
         /// Above 0: only conversations with messages that were not read.
         version: i64 as "int64",
-        /// What the client has: `channel:type:sequence`, with `|` between them.
+        /// Last sequence that the client has of each channel: entries `channel:type:sequence`, separated by `|`.
         last_msg_seqs: String,
-        /// Newest messages of each conversation; 0: the answer is empty.
+        /// Number of newest messages to return for each conversation. 0: the answer is empty.
         msg_count: i64 as "int64",
-        /// 1: as `version` above 0.
+        /// 1: only conversations with unread messages, as with a `version` above 0.
         only_unread: u8,
-        /// Channel types to leave out, but of channels in `last_msg_seqs`.
+        /// Channel types to leave out. Channels in `last_msg_seqs` are returned anyway.
         #[schema(value_type = Vec<u32>)]
         exclude_channel_types: Blob,
-        /// From 1 on; 0: all conversations.
+        /// Page number, starting at 1. 0: all conversations.
         page: i64,
-        /// 100 when 0, at most 500.
+        /// Conversations on a page, at most 500. 0 means 100.
         page_size: i64,
     }
 }
@@ -38,7 +38,7 @@ request! {
         /// Channel.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
     }
@@ -54,18 +54,18 @@ request! {
         /// Channels, in the order of the answer.
         #[schema(min_items = 1)]
         channels: Vec<ChannelName>,
-        /// Newest messages of each channel; 15 when 0.
+        /// Number of newest messages to return for each channel. 0 means 15.
         msg_count: i64,
     }
 }
 
 request! {
-    /// A channel by its internal id, and what is wanted of its log.
+    /// A channel by its internal id, and the sequence from which to read.
     RecentOfChannel as "channelRecentMessageReq" {
         /// Internal id.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
         /// Oldest sequence that is wanted.
@@ -77,13 +77,13 @@ request! {
     /// `POST /conversation/syncMessages`.
     #[schema(example = json!({"uid": "u1", "channels": [{"channel_id": "group1", "channel_type": 2}], "msg_count": 1}))]
     RecentOfChannels as "" {
-        /// User of `user_last_msg_seq`.
+        /// User for whom `user_last_msg_seq` is returned.
         uid: String,
         /// Channels.
         channels: Vec<RecentOfChannel>,
-        /// Messages of each channel; 15 when 0.
+        /// Number of messages to return for each channel. 0 means 15.
         msg_count: i64,
-        /// 1: the newest, newest first; else the oldest.
+        /// 1: return the newest messages, newest first. Otherwise return the oldest ones.
         order_by_last: i64,
     }
 }
@@ -108,7 +108,7 @@ request! {
         /// Channel; for type 1 the other user.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
         /// Ignored.
@@ -126,12 +126,12 @@ request! {
         /// Channel; for type 1 the other user.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
-        /// Messages that stay unread; the number can only fall.
+        /// Number of messages that stay unread. It can only be lowered.
         unread: i64,
-        /// Newest sequence that the user has seen. Then `unread` has no effect, and a message that has arrived since stays unread.
+        /// Newest sequence that the user has seen. If it is set, `unread` is ignored, and newer messages stay unread.
         read_to_msg_seq: Option<u32>,
     }
 }
@@ -146,7 +146,7 @@ request! {
         /// Channel; for type 1 the other user.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
     }
@@ -161,7 +161,7 @@ request! {
         uid: String,
         /// Ignored.
         message_seq: u64,
-        /// Messages at most; 200 when 0.
+        /// Maximum number of messages. 0 means 200.
         limit: i64,
     }
 }
@@ -173,7 +173,7 @@ request! {
         /// User.
         #[schema(min_length = 1)]
         uid: String,
-        /// Sequence of the last message that the client took over.
+        /// Sequence of the last message that the client has received.
         #[schema(minimum = 1)]
         last_message_seq: u64,
     }
@@ -184,21 +184,21 @@ request! {
 pub struct Conversation {
     /// Channel; for type 1 the other user.
     pub channel_id: String,
-    /// Type.
+    /// Channel type.
     pub channel_type: u8,
-    /// Messages that were not read.
+    /// Number of unread messages.
     pub unread: u32,
-    /// Stored second of the newest message, 0 without one.
+    /// Time at which the newest message was stored, or 0 if there is none. Unit: s since 1970.
     pub timestamp: i64,
-    /// Sequence of the newest message, 0 without one.
+    /// Sequence of the newest message, or 0 if there is none.
     pub last_msg_seq: u32,
-    /// Its client number.
+    /// Client number of the newest message.
     pub last_client_msg_no: String,
     /// Always 0.
     pub offset_msg_seq: i64,
     /// Newest sequence that counts as read.
     pub readed_to_msg_seq: u32,
-    /// Time of the newest message, without one that of the conversation. Unit: ns since 1970.
+    /// Time of the newest message, or of the conversation if there is no message. Unit: ns since 1970.
     pub version: i64,
     /// Newest messages, newest first.
     pub recents: Vec<MessageResp>,
@@ -207,9 +207,9 @@ pub struct Conversation {
 /// A channel by its internal id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 pub struct InternalChannel {
-    /// Internal id: the pair's for type 1.
+    /// Internal id. For type 1 it consists of both uids.
     pub channel_id: String,
-    /// Type.
+    /// Channel type.
     pub channel_type: u8,
 }
 
@@ -218,10 +218,10 @@ pub struct InternalChannel {
 pub struct RecentMessages {
     /// Internal id.
     pub channel_id: String,
-    /// Type.
+    /// Channel type.
     pub channel_type: u8,
     /// Messages.
     pub messages: Vec<MessageResp>,
-    /// Newest sequence that the user sent, 0 without one.
+    /// Sequence of the user's own newest message, or 0 if there is none.
     pub user_last_msg_seq: u64,
 }

@@ -1,5 +1,5 @@
-//! Converts JSON values to request structs, by the rules of the original server (`docs/protocol/http.md` §2.2): field names are compared without
-//! case, `null` leaves a value unchanged, the last duplicate wins, and a value of the wrong type gives an error with the original's text.
+//! Converts JSON values to request structs, by the rules of the original server (`docs/protocol/http.md` §2.2): field names are case-insensitive,
+//! `null` leaves a value unchanged, the last duplicate wins, and a value of the wrong type gives an error with the original's text.
 
 use base64::Engine as _;
 use base64::alphabet::STANDARD;
@@ -140,7 +140,7 @@ integers! {
     i64 => "int";
 }
 
-/// Field for which a missing value has a meaning of its own.
+/// For fields in which a missing value differs from 0 or an empty value.
 impl<T: Decode> Decode for Option<T> {
     const LIST: &'static str = T::LIST;
 
@@ -170,7 +170,7 @@ impl<T: Decode> Decode for Vec<T> {
     }
 }
 
-/// Bytes that travel as standard base64 with padding.
+/// Bytes that are encoded as standard base64 with padding.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Blob(pub Vec<u8>);
 
@@ -231,9 +231,10 @@ fn base64_fault(text: &[u8]) -> usize {
     text.len() - digits
 }
 
-/// Declares a request with documented fields. Names of fields are the JSON names. The other parts are names in the original's error texts: that of
-/// the request, and if they differ from the default, its package (`in "types"`), the path of a field (`= "embedded.field"`) and its type (`as
-/// "pkg.Type"`). A request without a name (`as ""`) is described by its fields, in one text or several (`of (r#"struct {"#, ...)`).
+/// Declares a request with documented fields. Names of fields are the JSON names. The string literals are the Go names that appear in the original's
+/// error texts. `as "name"` names the request. Three more are optional: the request's package (`in "types"`), a field's path (`= "embedded.field"`)
+/// and a field's type (`as "pkg.Type"`). For an anonymous Go struct (`as ""`), `of (r#"struct {"#, ...)` gives its definition, in one or more
+/// literals.
 macro_rules! request {
     ($(#[$meta:meta])* $name:ident as $go:literal $(in $package:literal)? $(of ($($fields:literal),+))? {
         $( $(#[$fmeta:meta])* $field:ident : $ty:ty $(= $path:literal)? $(as $kind:literal)? ),* $(,)?

@@ -14,33 +14,33 @@ request! {
     }
 }
 
-/// What went of a person.
+/// State of an erasure, and the amount of data that it has deleted.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct Erased {
     /// Always 200.
     pub status: u32,
     /// User.
     pub uid: String,
-    /// False: it goes on by itself. The same request again waits for its end.
+    /// False: the erasure continues in the background. Repeat the request to wait for its end.
     pub done: bool,
-    /// When it was asked for first. Unit: s since 1970.
+    /// Time of the first request. Unit: s since 1970.
     pub asked: i64,
-    /// When it ended; 0: not yet. Every backup of before has the person still. Unit: s since 1970.
+    /// Time at which the erasure ended. 0: not yet. Backups from before this time still contain the person's data. Unit: s since 1970.
     pub finished: i64,
-    /// Messages that the person wrote, and answers that nobody else could read.
+    /// Deleted messages: those that the person wrote, and replies that only this person could read.
     pub messages: u64,
-    /// Channels in which they were.
+    /// Channels in which messages were deleted.
     pub channels: u64,
-    /// Lists that named the person: members, deny lists, allow lists, system accounts, plugins.
+    /// Lists that contained the person: members, deny lists, allow lists, system accounts, plugins.
     pub lists: u64,
     /// Devices with a token, or signed out.
     pub devices: u64,
-    /// Conversations with their positions.
+    /// Conversations, with their read positions.
     pub conversations: u64,
-    /// True: a process has ended meanwhile. What went last before that is not counted.
+    /// True: the api was restarted during the erasure. The last deletions before the restart are not counted.
     pub interrupted: bool,
-    /// True: a ban or mute was left, with the name.
+    /// True: a ban or mute was kept, so the uid is still stored.
     pub barred: bool,
-    /// Moment of the newest backup that is known; 0: there is none. Unit: s since 1970.
+    /// Time of the newest known backup; 0: there is none. Unit: s since 1970.
     pub last_backup: i64,
 }

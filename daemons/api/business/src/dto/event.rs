@@ -16,31 +16,31 @@ request! {
         /// Channel; for type 1 the other user.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
-        /// Sender; that of the message when empty.
+        /// Sender. If it is empty, the sender of the message is used.
         from_uid: String,
-        /// Message, as text or as a number; found by the number of its sender when 0.
+        /// Message id, as text or as a number. If it is 0, the message is found by `client_msg_no`.
         message_id: AskedId as "int64",
-        /// The same, as answers call it; counts before `message_id`.
+        /// The message id under the name that it has in answers. It takes precedence over `message_id`.
         message_idstr: Option<AskedId>,
-        /// Number of the message.
+        /// Client number of the message.
         #[schema(min_length = 1)]
         client_msg_no: String,
-        /// Id of the event: the last one again changes nothing.
+        /// Id of the event. Repeating the latest event with the same id has no effect.
         #[schema(min_length = 1)]
         event_id: String,
         /// `stream.delta`, `stream.close`, `stream.error`, `stream.cancel`, `stream.finish`, `stream.snapshot`, or any other.
         #[schema(min_length = 1)]
         event_type: String,
-        /// Which of several texts it belongs to; `main` when empty.
+        /// A message can have several texts, each under its own *key*. This is the key of the event. Empty means `main`.
         event_key: String,
         /// `public`, `private` or `restricted`.
         visibility: String,
-        /// Unit: ms since 1970; now when 0.
+        /// Time of the event. 0 means now. Unit: ms since 1970.
         occurred_at: i64 as "int64",
-        /// Any JSON; a text grows by `{"kind":"text","delta":"..."}`.
+        /// Any JSON. `{"kind":"text","delta":"..."}` appends to the text.
         #[schema(value_type = serde_json::Value)]
         payload: Json,
         /// Not used.
@@ -66,21 +66,21 @@ request! {
         /// Channel; for type 1 the other user, or the internal id without `from_uid`.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
         /// Sender of the message.
         from_uid: String,
-        /// Number of the message.
+        /// Client number of the message.
         #[schema(min_length = 1)]
         client_msg_no: String,
         /// Only this key.
         event_key: String,
-        /// Only events behind this one.
+        /// Only events with a higher `msg_event_seq` than this.
         from_msg_event_seq: u64,
-        /// 200 when 0, 2,000 at most.
+        /// Maximum number of events, at most 2,000. 0 means 200.
         limit: i64,
-        /// 1: private and restricted ones too.
+        /// 1: also return private and restricted events.
         include_private: i64,
     }
 }
@@ -90,7 +90,7 @@ request! {
 pub struct WithData<T> {
     /// Always 200.
     pub status: u32,
-    /// What was asked for.
+    /// The result.
     pub data: T,
 }
 
@@ -101,22 +101,22 @@ impl<T> WithData<T> {
     }
 }
 
-/// What an event has come to.
+/// Result of an accepted event.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct TakenEvent {
-    /// Number of the message.
+    /// Client number of the message.
     pub client_msg_no: String,
-    /// Key of the state that it belongs to.
+    /// Key to which the event belongs.
     pub event_key: String,
-    /// The event, or the earlier one that has decided.
+    /// Id of this event, or of the earlier event that has decided the status.
     pub event_id: String,
-    /// Count of the events of the message but deltas.
+    /// Sequence of the event within its message. Deltas are not counted.
     pub msg_event_seq: u64,
     /// `open`, `closed`, `error`, `cancelled`, or empty.
     pub stream_status: String,
-    /// Echo.
+    /// Copied from the request.
     pub channel_id: String,
-    /// Echo.
+    /// Copied from the request.
     pub channel_type: u8,
     /// Sender.
     pub from_uid: String,
@@ -125,46 +125,46 @@ pub struct TakenEvent {
 /// Latest event of each key.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct SyncedEvents {
-    /// Echo.
+    /// Copied from the request.
     pub client_msg_no: String,
-    /// Echo.
+    /// Copied from the request.
     pub from_msg_event_seq: u64,
-    /// Where to go on.
+    /// Value of `from_msg_event_seq` for the next page.
     pub next_msg_event_seq: u64,
     /// 1: there are more.
     pub more: u8,
-    /// Ascending.
+    /// In ascending order of `msg_event_seq`.
     pub events: Vec<SyncedEvent>,
-    /// Echo.
+    /// Copied from the request.
     pub filtered_by_event_key: String,
 }
 
 /// Latest event of a key.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct SyncedEvent {
-    /// Count of the events of the message but deltas.
+    /// Sequence of the event within its message. Deltas are not counted.
     pub msg_event_seq: u64,
-    /// The event.
+    /// Id of the event.
     pub event_id: String,
     /// Key.
     pub event_key: String,
-    /// Type, in small letters.
+    /// Event type, in lower case.
     pub event_type: String,
-    /// As the backend gave it.
+    /// Visibility, as the backend has sent it.
     pub visibility: String,
     /// Unit: ms since 1970.
     pub occurred_at: i64,
-    /// What the key has come to, or status and reason.
+    /// Current value of the key. If it has none: its status and end reason.
     #[schema(value_type = serde_json::Value)]
     pub payload: Snapshot,
 }
 
-/// What the deltas of a key have come to.
+/// Current value of a key, after all its deltas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Snapshot {
     /// A text: `{"kind":"text","text":"..."}`.
     Text(String),
-    /// What the backend sent.
+    /// JSON as the backend has sent it.
     Json(Json),
 }
 
@@ -182,26 +182,26 @@ impl Serialize for Snapshot {
     }
 }
 
-/// What a message has of its events. Messages that are no streams have none of it, so in the description nothing is required.
+/// Fields of a stream message that come from its events. Other messages lack them, so all are optional.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct StreamFields {
     /// 1: the key `main` has ended.
     #[serde(skip_serializing_if = "is_zero")]
     pub end: u8,
-    /// Why, by the backend.
+    /// End reason that the backend has sent.
     #[serde(skip_serializing_if = "is_zero")]
     pub end_reason: u8,
-    /// Why, when it ended with an error.
+    /// Error text, if the stream ended with an error.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub error: String,
-    /// Base64: what the key `main` has come to.
+    /// Current value of the key `main`, in base64.
     #[serde(serialize_with = "base64", skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = String, format = Byte)]
     pub stream_data: Vec<u8>,
     /// All keys.
     #[schema(required = false)]
     pub event_meta: EventMeta,
-    /// How to ask for the events.
+    /// Values for a request to `/message/eventsync`.
     #[schema(required = false)]
     pub event_sync_hint: EventSyncHint,
 }
@@ -213,16 +213,16 @@ pub struct EventMeta {
     pub has_events: bool,
     /// There was a `stream.finish`.
     pub completed: bool,
-    /// Newest count of the keys below.
+    /// Highest `last_msg_event_seq` of all keys.
     #[serde(skip_serializing_if = "is_zero")]
     pub event_version: u64,
-    /// The same.
+    /// Equal to `event_version`.
     #[serde(skip_serializing_if = "is_zero")]
     pub last_msg_event_seq: u64,
     /// Number of keys.
     #[serde(skip_serializing_if = "is_zero")]
     pub event_count: usize,
-    /// Number of keys that still grow.
+    /// Number of keys that are still open.
     #[serde(skip_serializing_if = "is_zero")]
     pub open_event_count: usize,
     /// The keys.
@@ -233,29 +233,29 @@ pub struct EventMeta {
 /// One key.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct EventKeyMeta {
-    /// Its name.
+    /// Name of the key.
     pub event_key: String,
     /// `open`, `closed`, `error`, `cancelled`, or empty.
     pub status: String,
-    /// Count of its latest event but deltas.
+    /// Sequence of the key's latest event. Deltas are not counted.
     #[serde(skip_serializing_if = "is_zero")]
     pub last_msg_event_seq: u64,
-    /// What it has come to.
+    /// Current value of the key.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<serde_json::Value>)]
     pub snapshot: Option<Snapshot>,
-    /// Why it ended, by the backend.
+    /// End reason that the backend has sent.
     #[serde(skip_serializing_if = "is_zero")]
     pub end_reason: u8,
-    /// Why it ended with an error.
+    /// Error text, if the key ended with an error.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub error: String,
 }
 
-/// How to ask for the events.
+/// Values for a request to `/message/eventsync`.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct EventSyncHint {
-    /// Number of the message.
+    /// Client number of the message.
     pub client_msg_no: String,
     /// Always 0.
     pub from_msg_event_seq: u64,

@@ -16,7 +16,7 @@ use super::scan::Node;
 pub struct Json(pub String);
 
 impl Decode for Json {
-    /// Accepts every value. The text is set with [`member`].
+    /// Accepts every value, but stores nothing. The caller gets the JSON text with [`member`].
     fn merge(&mut self, _: Node, _: &mut FieldPath) -> Result<(), DecodeError> {
         Ok(())
     }
@@ -58,7 +58,7 @@ impl<'de> Visitor<'de> for Last<'_> {
     }
 }
 
-/// An object with any members. Its text is set with [`member`].
+/// An object with any members. Only its type is checked. The caller gets the JSON text with [`member`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Members;
 

@@ -1,5 +1,5 @@
 //! Entries of the lists under `/cluster` (`docs/protocol/http.md` §11). Times without a unit are ns since 1970. Their digits below a millisecond only
-//! distinguish entries. A member `…_format` has the same value as a text, in UTC.
+//! distinguish entries. A field `x_format` is the field `x` as readable text, with times in UTC.
 
 use serde::Serialize;
 
@@ -14,10 +14,10 @@ pub struct Listed<T> {
     pub data: Vec<T>,
 }
 
-/// A list without a mark for more.
+/// A list without the field `more`.
 #[derive(Debug, Clone, Serialize, PartialEq, utoipa::ToSchema)]
 pub struct Counted<T> {
-    /// Entries; 0 for messages and conversations, which are not counted.
+    /// Number of entries. It is 0 for messages and conversations, which are not counted.
     pub total: usize,
     /// The entries.
     pub data: Vec<T>,
@@ -30,15 +30,15 @@ pub struct MessageLine {
     pub message_id: String,
     /// Sequence.
     pub message_seq: u64,
-    /// Sender's number.
+    /// Client number, which the sender has chosen.
     pub client_msg_no: String,
     /// Unit: s since 1970.
     pub timestamp: i64,
-    /// For people.
+    /// `timestamp` as text.
     pub timestamp_format: String,
     /// Internal id.
     pub channel_id: String,
-    /// Type.
+    /// Channel type.
     pub channel_type: u32,
     /// Topic.
     pub topic: String,
@@ -63,13 +63,13 @@ pub struct ChannelLine {
     pub slot: u16,
     /// Internal id.
     pub channel_id: String,
-    /// Type.
+    /// Channel type.
     pub channel_type: u32,
     /// 0 or 1.
     pub ban: u8,
     /// 0 or 1.
     pub disband: u8,
-    /// Members.
+    /// Number of members.
     pub subscriber_count: u64,
     /// Users on the allow list.
     pub allowlist_count: u64,
@@ -79,17 +79,17 @@ pub struct ChannelLine {
     pub last_msg_seq: u32,
     /// Time of the newest message.
     pub last_msg_time: i64,
-    /// For people.
+    /// `last_msg_time` as text.
     pub last_msg_time_format: String,
     /// `正常`, `封禁` or `解散`.
     pub status_format: &'static str,
-    /// 0 when nothing but members was ever set.
+    /// Time at which the settings were first stored. 0: the channel has no stored settings.
     pub created_at: i64,
-    /// Of the settings.
+    /// Time of the last change of the settings.
     pub updated_at: i64,
-    /// For people.
+    /// `created_at` as text.
     pub created_at_format: String,
-    /// For people.
+    /// `updated_at` as text.
     pub updated_at_format: String,
 }
 
@@ -100,28 +100,28 @@ pub struct UserLine {
     pub id: u64,
     /// User.
     pub uid: String,
-    /// Devices with a token, each class once.
+    /// Number of device classes with a token.
     pub device_count: usize,
-    /// Classes of devices that are connected.
+    /// Number of device classes that are connected.
     pub online_device_count: usize,
     /// Connections.
     pub conn_count: usize,
     /// See [`Traffic`].
     #[serde(flatten)]
     pub traffic: Traffic,
-    /// First token.
+    /// Time at which the user got the first token.
     pub created_at: i64,
-    /// As `created_at`.
+    /// Equal to `created_at`.
     pub updated_at: i64,
-    /// For people.
+    /// `created_at` as text.
     pub created_at_format: String,
-    /// For people.
+    /// `updated_at` as text.
     pub updated_at_format: String,
     /// Slot.
     pub slot: u16,
 }
 
-/// Messages of a user or device; nobody counts them: 0. Those of a connection are in `/connz`.
+/// Message counters of a user or device. They are always 0. `/connz` has counters for each connection.
 #[derive(Debug, Clone, Copy, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct Traffic {
     /// 0.
@@ -145,24 +145,24 @@ pub struct DeviceLine {
     pub token: String,
     /// 0 app, 1 web, 2 pc.
     pub device_flag: u32,
-    /// The same in words.
+    /// `device_flag` as text.
     pub device_flag_format: String,
     /// 0 slave, 1 master.
     pub device_level: u32,
-    /// The same in words.
+    /// `device_level` as text.
     pub device_level_format: &'static str,
     /// Connections.
     pub conn_count: usize,
     /// See [`Traffic`].
     #[serde(flatten)]
     pub traffic: Traffic,
-    /// As `updated_at`.
+    /// Equal to `updated_at`.
     pub created_at: i64,
     /// When the token was set.
     pub updated_at: i64,
-    /// For people.
+    /// `created_at` as text.
     pub created_at_format: String,
-    /// For people.
+    /// `updated_at` as text.
     pub updated_at_format: String,
 }
 
@@ -173,17 +173,17 @@ pub struct ConversationLine {
     pub id: u64,
     /// User.
     pub uid: String,
-    /// 0: messages.
+    /// Always 0: a conversation for ordinary messages.
     pub r#type: u8,
-    /// The same in words.
+    /// `type` as text.
     pub type_format: &'static str,
     /// Internal id.
     pub channel_id: String,
-    /// Type.
+    /// Channel type.
     pub channel_type: u8,
-    /// The same in words.
+    /// `channel_type` as text.
     pub channel_type_format: String,
-    /// Messages that were not read.
+    /// Number of unread messages.
     pub unread_count: u32,
     /// Newest sequence.
     pub last_msg_seq: u32,
@@ -193,8 +193,8 @@ pub struct ConversationLine {
     pub created_at: i64,
     /// Unit: s since 1970.
     pub updated_at: i64,
-    /// For people.
+    /// `created_at` as text.
     pub created_at_format: String,
-    /// For people.
+    /// `updated_at` as text.
     pub updated_at_format: String,
 }

@@ -30,9 +30,9 @@ pub struct MessageResp {
     pub message_id: i64,
     /// The id as text.
     pub message_idstr: String,
-    /// Sender's number.
+    /// Client number, which the sender has chosen.
     pub client_msg_no: String,
-    /// What its events have come to; nothing for messages that are no streams.
+    /// Current state of a stream message. Other messages do not have these fields.
     #[serde(flatten)]
     #[schema(value_type = StreamFields)]
     pub stream: Option<Box<StreamFields>>,
@@ -40,16 +40,16 @@ pub struct MessageResp {
     pub message_seq: u64,
     /// Sender; empty for the system account.
     pub from_uid: String,
-    /// Channel; of a person channel the other user.
+    /// Channel. For a person channel, the other user.
     pub channel_id: String,
-    /// Type.
+    /// Channel type.
     pub channel_type: u8,
     /// Topic.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub topic: String,
     /// Unit: s.
     pub expire: u32,
-    /// Stored second since 1970.
+    /// Time at which the message was stored. Unit: s since 1970.
     pub timestamp: i32,
     /// Base64.
     #[serde(serialize_with = "base64")]
@@ -66,11 +66,11 @@ pub struct MessageResp {
     pub is_from_client: bool,
 }
 
-/// Answer about one message. COMPAT: one that is not there is a status in a good answer.
+/// Answer about one message. COMPAT: a missing message is answered with HTTP 200 and the status 404 in the body.
 #[derive(Debug, Clone, Serialize, utoipa::ToSchema)]
 #[serde(untagged)]
 pub enum FoundMessage {
-    /// It.
+    /// The message.
     Message(Box<MessageResp>),
     /// `{"status":404}`.
     Missing(Status),
@@ -88,7 +88,7 @@ impl MessageResp {
         Self { from_uid: from_uid.to_owned(), ..Self::as_sent(channel_id, channel_type, stored) }
     }
 
-    /// A message as its sender named channel and himself.
+    /// Converts a message, and leaves the channel id and the sender's uid unchanged.
     pub fn as_sent(channel_id: &str, channel_type: ChannelType, stored: &Stored<'_>) -> Self {
         let message = &stored.message;
         let flag = |bit: u8| u8::from(message.flags & bit != 0);
@@ -114,8 +114,8 @@ impl MessageResp {
     }
 }
 
-/// COMPAT: of a person channel the last part of the internal id that is not the (blanked) sender, so a message of the system account carries
-/// the second half, and the second half of a command channel keeps its suffix.
+/// Returns the channel id for answers. COMPAT: for a person channel `a@b`, this is the last part that differs from `from_uid`. For the system account
+/// `from_uid` is empty, so the result is always `b`. In a command channel, `b` keeps its suffix.
 fn outward_id<'a>(channel_id: &'a str, channel_type: ChannelType, from_uid: &str) -> &'a str {
     if channel_type != ChannelType::PERSON || !channel_id.contains('@') {
         return channel_id;

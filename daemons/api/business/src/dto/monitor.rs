@@ -9,11 +9,11 @@ pub struct ConnectionList {
     pub connections: Vec<ConnectionInfo>,
     /// RFC 3339.
     pub now: String,
-    /// All connections of the node, whatever was asked for.
+    /// Number of all connections, regardless of the filter.
     pub total: u32,
-    /// Echo.
+    /// Copied from the request.
     pub offset: u32,
-    /// Echo.
+    /// Copied from the request.
     pub limit: u32,
 }
 
@@ -30,35 +30,35 @@ pub struct ConnectionInfo {
     pub port: u16,
     /// When the client last sent something. RFC 3339.
     pub last_activity: String,
-    /// Since the login: `1d2h3m4s`.
+    /// Time since the login, such as `1d2h3m4s`.
     pub uptime: String,
-    /// Since the client last sent something.
+    /// Time since the client last sent something.
     pub idle: String,
     /// Output that waits for the client. Unit: bytes.
     pub pending_bytes: u64,
-    /// SENDs.
+    /// Number of SEND frames.
     pub in_msgs: u32,
-    /// RECVs.
+    /// Number of RECV frames.
     pub out_msgs: u32,
-    /// Their bytes.
+    /// Bytes of the SEND frames.
     pub in_msg_bytes: u64,
-    /// Their bytes.
+    /// Bytes of the RECV frames.
     pub out_msg_bytes: u64,
-    /// All frames of the client.
+    /// Number of all frames from the client.
     pub in_packets: u32,
-    /// All frames to the client.
+    /// Number of all frames to the client.
     pub out_packets: u32,
-    /// Their bytes.
+    /// Bytes of all frames from the client.
     pub in_packet_bytes: u64,
-    /// Their bytes; the CONNACK has none here.
+    /// Bytes of all frames to the client. The CONNACK counts as 0 bytes.
     pub out_packet_bytes: u64,
-    /// `App(主)`: class and level.
+    /// Class and level of the device, such as `App(主)`.
     pub device: String,
     /// Device.
     pub device_id: String,
     /// Version of the client protocol.
     pub version: u32,
-    /// Where the connection is held.
+    /// Kind of connection. Always `本地连接` (local).
     pub proxy_type_format: String,
     /// Node that owns the user.
     pub leader_id: u16,
@@ -79,9 +79,9 @@ pub struct Variables {
     pub connections: u64,
     /// Users who are online.
     pub user_handler_count: u64,
-    /// Their connections.
+    /// Connections of these users.
     pub user_handler_conn_count: u64,
-    /// Since the oldest process of the node was started: `1d2h3m4s`.
+    /// Time since the oldest process of the node was started, such as `1d2h3m4s`.
     pub uptime: String,
     /// Threads of all processes.
     pub goroutine: u64,
@@ -89,7 +89,7 @@ pub struct Variables {
     pub mem: u64,
     /// Processor time of all processes since their start, in percent of one core.
     pub cpu: f64,
-    /// Frames of clients since the start.
+    /// Frames from clients since the start.
     pub in_msgs: u64,
     /// Frames to clients.
     pub out_msgs: u64,
@@ -101,13 +101,13 @@ pub struct Variables {
     pub slow_clients: u64,
     /// Frames that wait for a RECVACK.
     pub retry_queue: u64,
-    /// For clients.
+    /// Address for clients.
     pub tcp_addr: String,
-    /// For clients.
+    /// Address for clients.
     pub ws_addr: String,
-    /// For clients.
+    /// Address for clients.
     pub wss_addr: String,
-    /// Of the manager port.
+    /// Address of the manager port.
     pub manager_addr: String,
     /// 1: the manager port is served.
     pub manager_on: u8,
@@ -117,20 +117,20 @@ pub struct Variables {
     pub commit_date: &'static str,
     /// Not recorded: empty.
     pub tree_state: &'static str,
-    /// Of this API.
+    /// Base URL of this API.
     pub api_url: String,
     /// Uid of the manager account.
     pub manager_uid: String,
     /// 1: a manager token is configured.
     pub manager_token_on: u8,
-    /// With `show=conn`: the connections that sent the most messages.
+    /// Only with `show=conn`: the connections that sent the most messages.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conns: Vec<ConnectionInfo>,
     /// Always 0: conversations are not cached.
     pub conversation_cache_count: u8,
 }
 
-/// Answer of `/varz/setting`: what is switched on, 0 or 1 each.
+/// Answer of `/varz/setting`: which features are enabled. Each value is 0 or 1.
 #[derive(Debug, Clone, Copy, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct Switches {
     /// Logs.
@@ -150,10 +150,10 @@ pub struct LogSwitches {
     pub loki_on: u8,
 }
 
-/// Answer of `/migrate/result`: there is no migration from older versions, so nothing of it was done.
+/// Answer of `/migrate/result`. It is constant, because this server does not have the original's migration from older versions.
 #[derive(Debug, Clone, Copy, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct MigrationState {
-    /// COMPAT: the original says `running` where none was asked for.
+    /// COMPAT: the original answers `running` if no migration was configured.
     pub status: &'static str,
     /// Empty.
     pub step: &'static str,

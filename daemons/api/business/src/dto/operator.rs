@@ -1,4 +1,4 @@
-//! Operators who sign in.
+//! Request and answer of an operator's sign-in.
 
 use serde::Serialize;
 
@@ -8,7 +8,7 @@ request! {
     /// `POST /manager/login`.
     #[schema(example = json!({"username": "admin", "password": "secret"}))]
     Login as "" of (r#"struct { Username string "json:\"username\""; Password string "json:\"password\"" }"#) {
-        /// As in `auth.users`, or `admin`.
+        /// Name of the operator, as in `auth.users`, or `admin`.
         #[schema(min_length = 1)]
         username: String,
         /// Password.
@@ -26,6 +26,6 @@ pub struct LoggedIn {
     pub token: String,
     /// End of the session. Unit: seconds since 1970.
     pub exp: u64,
-    /// `resource:actions`, with commas between; `*` is every one.
+    /// Entries `resource:actions`, separated by commas. `*` means all.
     pub permissions: String,
 }

@@ -10,10 +10,10 @@ request! {
     /// `POST /plugin/{bind,unbind}`, `/user/update_plugin_no`.
     #[schema(example = json!({"plugin_no": "wk.plugin.ai-example", "uid": "bot"}))]
     UserPlugin as "" {
-        /// Number of the plugin.
+        /// Id of the plugin.
         #[schema(min_length = 1)]
         plugin_no: String,
-        /// User for whom it answers.
+        /// User for whom the plugin answers messages.
         #[schema(min_length = 1)]
         uid: String,
     }
@@ -23,10 +23,10 @@ request! {
     /// `POST /pluginconfig/{no}`.
     #[schema(example = json!({"config": {"name": "Ann"}, "node_id": 1001}))]
     PluginConfig as "" {
-        /// Replaces what was set. `******` keeps a secret.
+        /// New configuration, which replaces the old one. The value `******` leaves a secret unchanged.
         #[schema(value_type = std::collections::HashMap<String, serde_json::Value>)]
         config: Members,
-        /// Node whose plugin is meant.
+        /// Node on which the plugin runs.
         #[schema(minimum = 1)]
         node_id: u64,
     }
@@ -36,7 +36,7 @@ request! {
     /// `POST /plugin/{restart,enable,disable}`.
     #[schema(example = json!({"plugin_no": "wk.plugin.ai-example"}))]
     NamedPlugin as "" {
-        /// Number of the plugin.
+        /// Id of the plugin.
         #[schema(min_length = 1)]
         plugin_no: String,
         /// 0: this node.
@@ -48,7 +48,7 @@ request! {
     /// `POST /plugin/uninstall`.
     #[schema(example = json!({"plugin_no": "wk.plugin.ai-example"}))]
     UninstalledPlugin as "" {
-        /// Number of the plugin.
+        /// Id of the plugin.
         #[schema(min_length = 1)]
         plugin_no: String,
         /// 0: this node.
@@ -62,7 +62,7 @@ request! {
     /// `POST /plugin/install`.
     #[schema(example = json!({"url": "https://example.com/wk.plugin.search-${os}-${arch}.wkp"}))]
     PluginSource as "" {
-        /// Address of the program.
+        /// URL of the program.
         #[schema(min_length = 1)]
         url: String,
     }
@@ -73,7 +73,7 @@ request! {
 pub struct Configured {
     /// Always 200.
     pub status: u16,
-    /// False: the plugin is not connected, and hears it when it is.
+    /// False: the plugin is not connected, and gets the configuration when it connects.
     pub pushed: bool,
 }
 
@@ -89,30 +89,30 @@ pub struct InstalledPlugin {
 /// A user for whom a plugin answers. Times in ns since 1970.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct BoundUser {
-    /// Number of the plugin.
+    /// Id of the plugin.
     pub plugin_no: String,
     /// User.
     pub uid: String,
-    /// When they were first bound.
+    /// When the user was first bound to the plugin.
     pub created_at: i64,
-    /// When they were last bound.
+    /// When the user was last bound to the plugin.
     pub updated_at: i64,
 }
 
-/// A plugin. What is empty is left out.
+/// A plugin. Empty fields are left out.
 #[derive(Debug, Clone, Serialize, utoipa::ToSchema)]
 pub struct PluginInfo {
-    /// Node on which it is.
+    /// Node on which the plugin is installed.
     pub node_id: u16,
-    /// Number: `wk.plugin.search`. A program that has not registered has none.
+    /// Id of the plugin, such as `wk.plugin.search`. A program that has not registered has none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub no: String,
     /// Program file.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// What it asks to be configured.
+    /// Configuration keys that the plugin declares.
     pub config_template: PluginTemplate,
-    /// What was set, secrets as `******`.
+    /// Current configuration. Secrets are shown as `******`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = std::collections::HashMap<String, serde_json::Value>)]
     pub config: Option<Json>,
@@ -125,34 +125,34 @@ pub struct PluginInfo {
     /// 0 starting, 1 running, 2 error, 3 not connected, 4 disabled.
     #[serde(skip_serializing_if = "is_zero")]
     pub status: u8,
-    /// Its author's text.
+    /// Version, as the plugin reports it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub version: String,
     /// `Send`, `PersistAfter`, `Receive`, `Route`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub methods: Vec<String>,
-    /// The larger, the earlier it is asked.
+    /// Plugins with a higher priority are called first.
     pub priority: i32,
-    /// 1: it answers for users.
+    /// 1: the plugin answers messages on behalf of users.
     #[serde(skip_serializing_if = "is_zero")]
     pub is_ai: u8,
-    /// Process; 0: none.
+    /// Process id. 0: there is no process.
     pub pid: u32,
-    /// Since the start of its process. Unit: s.
+    /// Time since the start of the process. Unit: s.
     pub uptime_s: u64,
-    /// Since the start of the plugin host.
+    /// Number of restarts since the start of the plugin host.
     pub restarts: u32,
-    /// Why it does not run, or ended the last time.
+    /// Reason why the plugin does not run, or why it last exited.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub last_error: String,
     /// RFC 3339.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub last_seen_at: String,
-    /// It was started by hand.
+    /// The plugin was started manually, not by the plugin host.
     pub external: bool,
     /// False: the operator has disabled it.
     pub enabled: bool,
-    /// How calls went since the start of the plugin host.
+    /// Statistics of calls since the start of the plugin host.
     pub stats: Vec<PluginCalls>,
 }
 
@@ -176,7 +176,7 @@ pub struct PluginField {
     /// `string`, `number`, `bool` or `secret`.
     #[serde(rename = "type")]
     pub kind: String,
-    /// For people.
+    /// Label for the user interface.
     pub label: String,
 }
 
@@ -185,18 +185,18 @@ pub struct PluginField {
 pub struct PluginCalls {
     /// `Send`, `PersistAfter`, `Receive` or `Route`.
     pub method: String,
-    /// All of them.
+    /// Number of calls.
     pub calls: u64,
-    /// Those that failed.
+    /// Number of failed calls.
     pub failed: u64,
-    /// Of the last answers. Unit: µs.
+    /// Median latency of recent calls. Unit: µs.
     pub median_us: u64,
-    /// Of the last answers. Unit: µs.
+    /// 99th percentile of the latency of recent calls. Unit: µs.
     pub p99_us: u64,
     /// Messages that wait for the plugin.
     pub waiting: u64,
-    /// Messages that were given up.
+    /// Messages that were dropped.
     pub dropped: u64,
-    /// Not called for a while, because too many calls failed.
+    /// The method is not called for a while, because too many calls failed.
     pub paused: bool,
 }

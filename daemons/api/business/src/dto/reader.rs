@@ -11,7 +11,7 @@ pub struct Readers {
     pub status: u32,
     /// Newest sequence of the channel; 0: nothing was written.
     pub last_msg_seq: u32,
-    /// 1: there are further members behind the last one here.
+    /// 1: more members follow after this page.
     pub more: u8,
     /// In the order of the list.
     pub members: Vec<Reader>,
@@ -25,10 +25,10 @@ pub struct Reader {
     /// 0 or 1. Missing: it is not known at this moment.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub online: Option<u8>,
-    /// Newest sequence that was read, or written by the user. Missing, as the next one: the user has no conversation with this channel.
+    /// Newest sequence that was read, or written by the user. This field and `unread` are missing if the user has no conversation with this channel.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_to_msg_seq: Option<u32>,
-    /// Messages that were not read.
+    /// Number of unread messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unread: Option<u32>,
 }
@@ -37,12 +37,12 @@ request! {
     /// `POST /message/readers`.
     #[schema(example = json!({"login_uid": "u1", "channel_id": "group1", "channel_type": 2, "message_seqs": [1, 2]}))]
     CountReaders as "" {
-        /// User who asks about own messages, and is not counted. Required for type 1.
+        /// User who asks about their own messages. This user is not counted as a reader. Required for type 1.
         login_uid: String,
         /// Channel; for type 1 the other user.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
         /// Sequences of the messages, at most 100.
@@ -60,7 +60,7 @@ pub struct CountedReaders {
     pub messages: Vec<ReadersOfMessage>,
 }
 
-/// Number of members who have read a message. Only present members who were there when it was written are counted.
+/// Number of members who have read a message. Only current members who had joined before the message was sent are counted.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct ReadersOfMessage {
     /// Sequence of the message.

@@ -33,7 +33,7 @@ request! {
 }
 
 request! {
-    /// `POST /user/systemuids_{add,remove}`, with `_to_cache` and `_from_cache` too.
+    /// `POST /user/systemuids_{add,remove}`, and their variants with `_to_cache` and `_from_cache`.
     #[schema(example = json!({"uids": ["notice"]}))]
     SystemUids as "" of (r#"struct { UIDs []string "json:\"uids\"" }"#) {
         /// Users.
@@ -62,18 +62,18 @@ request! {
         /// Channel.
         #[schema(min_length = 1)]
         channel_id: String = "channelInfoReq.channel_id",
-        /// Type, not 0 and not 1 with members.
+        /// Channel type, not 0. Type 1 cannot have members.
         #[schema(minimum = 1)]
         channel_type: u8 = "channelInfoReq.channel_type",
         /// Large group.
         large: i64 = "channelInfoReq.large",
-        /// All sends are refused.
+        /// 1: all messages are refused.
         ban: i64 = "channelInfoReq.ban",
-        /// All sends are refused, for good.
+        /// 1: the channel is disbanded, and all messages are refused.
         disband: i64 = "channelInfoReq.disband",
-        /// A person may not send.
+        /// For type 1: if this is 1, the user may not send.
         send_ban: i64 = "channelInfoReq.send_ban",
-        /// Stored only.
+        /// Stored, but without effect.
         allow_stranger: i64 = "channelInfoReq.allow_stranger",
         /// 1: drop all members first.
         reset: i64,
@@ -89,18 +89,18 @@ request! {
         /// Channel; a uid for type 1.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
         /// Large group.
         large: i64,
-        /// All sends are refused; for (uid, 1) also CONNECT.
+        /// 1: all messages are refused. For type 1, the user cannot log in either.
         ban: i64,
-        /// All sends are refused, for good.
+        /// 1: the channel is disbanded, and all messages are refused.
         disband: i64,
-        /// For (uid, 1): this user may not send.
+        /// For type 1: if this is 1, the user may not send.
         send_ban: i64,
-        /// Stored only.
+        /// Stored, but without effect.
         allow_stranger: i64,
     }
 }
@@ -112,7 +112,7 @@ request! {
         /// Channel.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
     }
@@ -129,7 +129,7 @@ request! {
         channel_type: u8,
         /// 1: drop all members first.
         reset: i64,
-        /// 1 is refused.
+        /// Not supported: a request with the value 1 is refused.
         temp_subscriber: i64,
         /// Members to add.
         #[schema(min_items = 1)]
@@ -144,7 +144,7 @@ request! {
         /// Channel.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
         /// Ignored.
@@ -162,7 +162,7 @@ request! {
         /// Channel.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
     }
@@ -175,7 +175,7 @@ request! {
         /// Channel; a uid for type 1.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
         /// Users.
@@ -190,7 +190,7 @@ request! {
         /// Channel; a uid for type 1.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
         /// Users.
@@ -217,7 +217,7 @@ request! {
     MessageSend as "messageSendReq" {
         /// Flags.
         header: SendHeader,
-        /// Caller's number; made here when empty.
+        /// Client number of the message. If it is empty, the server generates one.
         client_msg_no: String,
         /// 1: stream message.
         is_stream: i64,
@@ -225,16 +225,16 @@ request! {
         from_uid: String,
         /// Target; for type 1 the receiver's uid.
         channel_id: String,
-        /// Type.
+        /// Channel type.
         channel_type: u8,
-        /// Unit: s. Stored and echoed.
+        /// Expiry time, which is only stored and returned with the message. Unit: s.
         expire: u32,
         /// Receivers of a command message, instead of a channel.
         subscribers: Vec<String>,
-        /// Base64, of JSON that the client SDKs can show: `{"type":1,"content":"hi"}`.
+        /// Payload in base64. The client SDKs can show JSON such as `{"type":1,"content":"hi"}`.
         #[schema(value_type = String, format = Byte, min_length = 1)]
         payload: Blob,
-        /// Key of `/tag`: its receivers get what is sent to `systemcmdonline` (type 8) with `no_persist`.
+        /// Key from `/tag`. If the message is sent to `systemcmdonline` (type 8) with `no_persist`, it goes to the receivers of this tag.
         tag_key: String,
     }
 }
@@ -269,24 +269,24 @@ request! {
         r#"EndMessageSeq uint64 "json:\"end_message_seq\""; Limit int "json:\"limit\""; "#,
         r#"PullMode api.PullMode "json:\"pull_mode\""; EventSummaryMode string "json:\"event_summary_mode\"" }"#
     ) {
-        /// User who reads; makes the internal id of a person channel.
+        /// User who reads. For a person channel (type 1), `channel_id` is the other user.
         #[schema(min_length = 1)]
         login_uid: String,
-        /// The same user again: messages have the `channel_id` of this request, also those that the user has got.
+        /// If this equals `login_uid`, all messages have the `channel_id` of this request, including those that the user has received.
         uid: String,
         /// Channel; for type 1 the other user.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
-        /// Where to begin; 0 with `end_message_seq` 0: the newest.
+        /// First sequence to read. If this and `end_message_seq` are 0, the newest messages are returned.
         start_message_seq: u64,
-        /// Where to end, exclusive; 0: open.
+        /// Sequence at which reading stops, exclusive. 0: no bound.
         end_message_seq: u64,
-        /// Messages at most, 10,000 at most; negative: the oldest message of the range alone.
+        /// Maximum number of messages, at most 10,000. A negative value returns only the oldest message of the range.
         limit: i64,
-        /// 0: older, 1: newer.
+        /// Direction. 0: towards older messages. 1: towards newer messages.
         pull_mode: i64 as "api.PullMode",
         /// `full` or `basic`.
         event_summary_mode: String,
@@ -302,12 +302,12 @@ request! {
     ) {
         /// User of the connection.
         uid: String,
-        /// Its number in `/connz`.
+        /// Id of the connection, as in `/connz`.
         #[schema(minimum = 1)]
         conn_id: i64 as "int64",
-        /// Node that holds it; 0: this one.
+        /// Node to which the client is connected. 0: this node.
         node_id: u64,
-        /// Node that does it; 0: this one.
+        /// Node that handles the request. 0: this node.
         op_node_id: u64,
     }
 }
@@ -316,22 +316,22 @@ request! {
     /// `POST /messages`.
     #[schema(example = json!({"login_uid": "u1", "channel_id": "group1", "channel_type": 2, "message_seqs": [1]}))]
     FindMessages as "" {
-        /// User who reads; makes the internal id of a person channel.
+        /// User who reads. For a person channel (type 1), `channel_id` is the other user.
         login_uid: String,
         /// Channel; for type 1 the other user.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
         /// Sequences.
         message_seqs: Vec<u32>,
         /// Ids, as text or as numbers. A number that may have been rounded is refused when it could mean several messages.
         message_ids: Vec<AskedId>,
-        /// The same, for who calls them as answers do.
+        /// More ids. The name matches `message_idstr` in answers.
         #[schema(required = false)]
         message_idstrs: Vec<AskedId>,
-        /// Senders' numbers.
+        /// Client numbers of the messages.
         client_msg_nos: Vec<String>,
     }
 }
@@ -340,19 +340,19 @@ request! {
     /// `POST /message`.
     #[schema(example = json!({"login_uid": "u1", "channel_id": "group1", "channel_type": 2, "client_msg_no": "number1"}))]
     FindMessage as "" {
-        /// User who reads; makes the internal id of a person channel.
+        /// User who reads. For a person channel (type 1), `channel_id` is the other user.
         login_uid: String,
         /// Channel; for type 1 the other user.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
-        /// Id, as text or as a number. One that may have been rounded is refused when it could mean several messages.
+        /// Id, as text or as a number. A number that may have been rounded is refused when it could mean several messages.
         message_id: AskedId as "int64",
-        /// The same, as answers call it; counts before `message_id`.
+        /// The message id under the name that it has in answers. It takes precedence over `message_id`.
         message_idstr: Option<AskedId>,
-        /// Sender's number.
+        /// Client number of the message.
         client_msg_no: String,
     }
 }

@@ -9,22 +9,22 @@ request! {
     /// `POST /messages/delete`.
     #[schema(example = json!({"login_uid": "u1", "channel_id": "group9", "channel_type": 2, "message_seqs": [1]}))]
     DeleteMessages as "" {
-        /// One of the two people of a person channel; makes its internal id.
+        /// For a person channel (type 1): one of its two users. `channel_id` is the other one.
         login_uid: String,
         /// Channel; for type 1 the other user.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
         /// Sequences.
         message_seqs: Vec<u32>,
         /// Ids, as text or as numbers. A number that may have been rounded is refused when it could mean several messages.
         message_ids: Vec<AskedId>,
-        /// The same, for who calls them as answers do.
+        /// More ids. The name matches `message_idstr` in answers.
         #[schema(required = false)]
         message_idstrs: Vec<AskedId>,
-        /// Senders' numbers.
+        /// Client numbers of the messages.
         client_msg_nos: Vec<String>,
     }
 }
@@ -33,17 +33,18 @@ request! {
     /// `POST /channel/messages/clear`.
     #[schema(example = json!({"login_uid": "u1", "channel_id": "group9", "channel_type": 2, "before_seq": 100}))]
     ClearMessages as "" {
-        /// One of the two people of a person channel; makes its internal id.
+        /// For a person channel (type 1): one of its two users. `channel_id` is the other one.
         login_uid: String,
         /// Channel; for type 1 the other user.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
-        /// Messages below this sequence go; below 0 there is none.
+        /// Deletes the messages below this sequence. 0 deletes nothing.
         before_seq: Option<u64>,
-        /// Messages that were stored before this second since 1970 go; it has passed. Without both fields all of them go.
+        /// Deletes the messages that were stored before this time, which must be in the past. Unit: s since 1970. If this field and `before_seq` are
+        /// both missing, all messages are deleted.
         before_time: Option<i64>,
     }
 }
@@ -52,34 +53,34 @@ request! {
     /// `POST /channel/retention`.
     #[schema(example = json!({"login_uid": "u1", "channel_id": "group9", "channel_type": 2, "max_count": 1000}))]
     ChannelRetention as "" {
-        /// One of the two people of a person channel; makes its internal id.
+        /// For a person channel (type 1): one of its two users. `channel_id` is the other one.
         login_uid: String,
         /// Channel; for type 1 the other user.
         #[schema(min_length = 1)]
         channel_id: String,
-        /// Type.
+        /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
-        /// Messages that were stored longer ago go. Unit: s. This and the next two: left out as the configuration says, 0 never. Three times 0:
-        /// this channel keeps everything, whatever the configuration says.
+        /// Older messages are deleted. Unit: s. For each of the three limits, 0 means no limit, and a missing field means that the configuration
+        /// applies. If all three are 0, the channel keeps everything.
         max_age: Option<u64>,
-        /// So many of the newest messages stay.
+        /// Maximum number of messages. The oldest ones are deleted first.
         max_count: Option<u64>,
-        /// The newest messages stay that take so many bytes on disk.
+        /// Maximum size of the messages on disk. The oldest ones are deleted first. Unit: bytes.
         max_bytes: Option<u64>,
     }
 }
 
-/// Limits of one channel. What is missing was not said.
+/// Limits of one channel. A missing limit was not set. 0 means no limit.
 #[derive(Debug, Clone, Copy, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct Limits {
-    /// Messages that were stored longer ago go. Unit: s. 0 in all three: no limit.
+    /// Older messages are deleted. Unit: s.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_age: Option<u64>,
-    /// So many of the newest messages stay.
+    /// Maximum number of messages. The oldest ones are deleted first.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_count: Option<u64>,
-    /// The newest messages stay that take so many bytes on disk.
+    /// Maximum size of the messages on disk. The oldest ones are deleted first. Unit: bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_bytes: Option<u64>,
 }
@@ -89,17 +90,17 @@ pub struct Limits {
 pub struct ChannelLimits {
     /// Always 200.
     pub status: u32,
-    /// What was set for this channel.
+    /// Limits that were set for this channel.
     pub set: Limits,
-    /// What holds, with what the configuration says of its type and of all.
+    /// Limits in effect. They include the configured limits for this channel type and for all channels.
     pub holds: Limits,
 }
 
-/// How many messages went.
+/// Result of a deletion.
 #[derive(Debug, Clone, Copy, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct DeletedMessages {
     /// Always 200.
     pub status: u32,
-    /// Messages that are gone now and were there before.
+    /// Number of messages that this request has deleted.
     pub deleted: u64,
 }

@@ -1,10 +1,11 @@
-//! Parses JSON like Go's `encoding/json`: only the first value of the input, with duplicate keys, numbers as text, and the same error texts.
+//! Parses JSON like Go's `encoding/json`. It reads only the first value of the input, keeps duplicate keys, keeps numbers as text, and has the same
+//! error texts.
 
 use std::fmt;
 
 use crate::limits::{JSON_DEPTH_MAX, JSON_VALUES_MAX};
 
-/// One JSON value. Members of an object stay in input order with duplicates: the decoder lets the last one win.
+/// One JSON value. Members of an object keep their input order, including duplicates. The decoder uses the last duplicate.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Node {
     /// `null`.
@@ -17,7 +18,7 @@ pub enum Node {
     Text(String),
     /// An array.
     List(Vec<Node>),
-    /// A non-empty array of whole numbers from 0 to 255. A payload may have a million of them.
+    /// A non-empty array of whole numbers from 0 to 255. It is stored compactly, because a payload may have a million bytes.
     Bytes(Vec<u8>),
     /// An object.
     Object(Vec<(String, Node)>),
@@ -84,7 +85,7 @@ impl fmt::Display for Quoted {
 /// Parses the first value. Everything after it is ignored.
 ///
 /// # Errors
-/// [`ScanError`] when there is none.
+/// [`ScanError`] when the input does not begin with a valid value.
 pub fn scan(bytes: &[u8]) -> Result<Node, ScanError> {
     scan_first(bytes).map(|(node, _)| node)
 }
@@ -107,7 +108,7 @@ pub fn scan_first(bytes: &[u8]) -> Result<(Node, &[u8]), ScanError> {
 struct Scanner<'a> {
     bytes: &'a [u8],
     at: usize,
-    /// Number of values so far, counted in halves. A text counts as half a value, so that the members of the largest groups fit into the limit.
+    /// Number of values so far, counted in halves. A string counts as half a value, so that the uids of the largest groups fit into the limit.
     halves: usize,
 }
 

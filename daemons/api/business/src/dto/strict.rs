@@ -1,5 +1,5 @@
-//! Decodes requests strictly: unknown names and wrong values are refused, because a misread request may cost messages. Only for routes that the
-//! original does not have, and that delete, limit or decide something. Names are compared without case, as everywhere.
+//! Decodes requests strictly: unknown names and wrong values are refused, because a misread request could delete the wrong messages. This is only for
+//! routes that the original does not have, such as those that delete messages or ban users. Names are case-insensitive, as on all routes.
 //!
 //! Two things are accepted, because JSON libraries and wrappers of backends add them. A null counts as a missing member. An unknown name is ignored
 //! if the request also has a list with entries, because the list says exactly what is meant.
@@ -11,8 +11,8 @@ use super::scan::{Node, ScanError, scan_first};
 const ALIKE: f64 = 0.88;
 /// Maximum number of characters that an error quotes from a name.
 const QUOTED_MAX: usize = 40;
-/// Members that limit a request. Without them it concerns all messages, or has no end. If all that are given are null, the request is refused,
-/// because a value was probably lost.
+/// Members that limit the effect of a request. Without them, all messages are deleted, or a ban never ends. If a request has such members and all of
+/// them are null, it is refused, because the caller has probably lost a value.
 const BOUNDS: [&str; 3] = ["before_seq", "before_time", "seconds"];
 
 /// Members of a request.
@@ -162,7 +162,7 @@ mod tests {
     fn what_is_meant_is_read() {
         let request: ClearMessages = read(br#" {"Channel_ID":"g","channel_type":2,"before_seq":7} "#).unwrap();
         assert_eq!(request, ClearMessages { channel_id: "g".into(), channel_type: 2, before_seq: Some(7), ..ClearMessages::default() });
-        // A struct of Go without all of its lists.
+        // Go writes null for the lists that are not set.
         let request: DeleteMessages = read(br#"{"message_seqs":[3,300],"message_ids":null,"client_msg_nos":null}"#).unwrap();
         assert_eq!(request.message_seqs, [3, 300]);
         let request: DeleteMessages = read(br#"{"message_seqs":[3],"message_idstrs":["2134882005774475265"]}"#).unwrap();

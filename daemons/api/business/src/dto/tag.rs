@@ -1,4 +1,4 @@
-//! Receivers of channels (`docs/protocol/http.md` §9).
+//! Requests and answers about tags (`docs/protocol/http.md` §9). A *tag* is the cached list of a channel's receivers.
 
 use serde::Serialize;
 
@@ -11,11 +11,11 @@ request! {
         r#"struct { TagKey string "json:\"tag_key\""; ChannelId string "json:\"channel_id\""; "#,
         r#"ChannelType uint8 "json:\"channel_type\""; NodeId uint64 "json:\"node_id\"" }"#
     ) {
-        /// Key; empty: the channel's.
+        /// Key of the tag. If it is empty, `channel_id` and `channel_type` select the tag.
         tag_key: String,
         /// Internal id.
         channel_id: String,
-        /// Type.
+        /// Channel type.
         channel_type: u8,
         /// 0: all nodes.
         node_id: u64,
@@ -25,21 +25,21 @@ request! {
 /// Answer of `/tag`.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct TagInfo {
-    /// Names the channel: type and id in hexadecimal.
+    /// Key of the tag: the channel's type and id in hexadecimal.
     pub key: String,
     /// Internal id.
     pub channel_id: String,
-    /// Type.
+    /// Channel type.
     pub channel_type: u8,
     /// Receivers by node.
     pub nodes: Vec<TagNode>,
-    /// When they were read. RFC 3339.
+    /// When the receivers were loaded. RFC 3339.
     pub created_at: String,
-    /// When a message last went to them. RFC 3339.
+    /// When the tag was last used for a message. RFC 3339.
     pub last_get_time: String,
     /// Always 0.
     pub node_version: u8,
-    /// Messages that went to them.
+    /// Number of messages for which the tag was used.
     pub get_count: u64,
 }
 
@@ -48,34 +48,34 @@ pub struct TagInfo {
 pub struct TagNode {
     /// Node.
     pub leader_id: u16,
-    /// How many; in `/tags` alone.
+    /// Number of receivers. Only `/tags` has this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub uid_count: Option<u32>,
-    /// Who; empty when there are too many for one answer.
+    /// Uids of the receivers. Empty when there are too many for one answer.
     pub uids: Vec<String>,
     /// Slots of these users.
     pub slot_ids: Vec<u16>,
 }
 
-/// Entry of `/tags`. Times in minutes, UTC.
+/// Entry of `/tags`. Times are in UTC, with a precision of one minute.
 #[derive(Debug, Clone, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct TagLine {
     /// See [`TagInfo`].
     pub key: String,
     /// Internal id.
     pub channel_id: String,
-    /// Type.
+    /// Channel type.
     pub channel_type: u8,
     /// Receivers by node.
     pub nodes: Vec<TagNode>,
-    /// When they were read.
+    /// When the receivers were loaded.
     pub created_at: String,
-    /// When they leave memory, unless a message comes.
+    /// When the tag expires, unless a new message uses it.
     pub expire_at: String,
-    /// When a message last went to them.
+    /// When the tag was last used for a message.
     pub last_get_at: String,
     /// Always 0.
     pub node_version: u8,
-    /// Messages that went to them.
+    /// Number of messages for which the tag was used.
     pub get_count: u64,
 }

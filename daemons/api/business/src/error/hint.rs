@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-/// Texts, or their beginnings, with their hints.
+/// Error texts (or their prefixes), each with its hint.
 const HINTS: [(&str, &str); 32] = [
     ("EOF", "the body is empty: send JSON"),
     ("数据格式有误！: EOF", "the body is empty: send JSON"),

@@ -26,7 +26,7 @@ const NOT_DONE: &str = "追加事件失败！";
 const STREAM_EVENTS: [&str; 6] = ["delta", "close", "error", "cancel", "finish", "snapshot"];
 
 static MISNAMED: RateLimited = RateLimited::every(Duration::from_secs(10));
-/// Limits warnings about events without a message, and the reads that detect such events, because events have to be fast.
+/// Rate limit for the check whether an event's message exists, and for its warning. The check needs a read, which would slow down every event.
 static UNKNOWN: RateLimited = RateLimited::every(Duration::from_secs(10));
 
 /// Accepts an event. Returns after receivers were notified. By then the event is also stored, unless it is a delta.
@@ -89,7 +89,7 @@ pub async fn append(node: &dyn Node, request: MessageEvent) -> Result<TakenEvent
         tracing::warn!(
             client_msg_no = number,
             channel_id = &*channel.id,
-            "an event is for a message that is not there: nobody sees its text until a message with this client_msg_no is sent"
+            "the message of an event does not exist: nobody sees its text until a message with this client_msg_no is sent"
         );
     }
     Ok(TakenEvent {
@@ -109,7 +109,7 @@ fn tell_slip(event_type: &str, client_msg_no: &str) {
     if STREAM_EVENTS.contains(&event_type)
         && let Some(suppressed) = MISNAMED.pass()
     {
-        tracing::warn!(event_type, client_msg_no, suppressed, "an event changes no text: its type lacks `stream.` in front");
+        tracing::warn!(event_type, client_msg_no, suppressed, "an event changes no text: its type lacks the prefix `stream.`");
     }
 }
 
@@ -119,7 +119,7 @@ pub async fn is_unknown(node: &dyn Node, channel: &ChannelKey, client_msg_no: &s
     matches!(found, Ok(Ok(None)))
 }
 
-/// Checks a request in the order of the original.
+/// Validates a request. The checks run in the same order as in the original server.
 fn check(request: &MessageEvent) -> Result<(), ApiError> {
     let needed = [
         (&request.channel_id, "channel_id不能为空！"),

@@ -1,4 +1,4 @@
-//! Results of events: fields of stream messages, and the answer of `POST /message/eventsync`.
+//! Reads the current state of streams: for the fields of stream messages, and for the answer of `POST /message/eventsync`.
 
 use serde::Deserialize;
 use wk_proto::cluster::v1 as pb;
@@ -114,7 +114,7 @@ async fn current(node: &dyn Node, names: Vec<pb::EventsOf>) -> Result<Vec<pb::Ev
     Ok(all)
 }
 
-/// Whether a stream message still grows. It has ended with its text, or as a whole with `stream.finish`. Other keys, such as those of tool calls, may
+/// Whether a stream message is still open. It ends when its key `main` ends, or with `stream.finish`. Other keys, such as those of tool calls, may
 /// stay open for ever.
 pub async fn is_open(node: &dyn Node, channel: &ChannelKey, client_msg_no: &str) -> Result<bool, NodeError> {
     let events = current(node, vec![name(channel, client_msg_no)]).await?;
@@ -236,7 +236,7 @@ pub async fn sync(node: &dyn Node, request: EventSync) -> Result<SyncedEvents, A
     })
 }
 
-/// Reads the message of a stream, to tell whether its text is one that a backend has replaced or recalled.
+/// Reads the message of a stream, and returns whether a backend has replaced or recalled its text.
 async fn is_text_replaced(node: &dyn Node, channel: &ChannelKey, client_msg_no: &str, events: &pb::Events) -> Result<bool, NodeError> {
     let Some(fields) = fields(client_msg_no, events.clone(), false, true).filter(has_ended) else { return Ok(false) };
     let stream = stream_of(node, client_msg_no).await?.filter(|stream| stream.message_id != 0);

@@ -50,19 +50,19 @@ fn the_newest_without_bounds() {
 #[test]
 fn edges_of_ranges() {
     let log = log(5, 500);
-    // Down needs end below start.
+    // Reading downwards needs an end below the start.
     assert_eq!(answer(&log, ask(2, 4, 10, 0)), (vec![], 0, 2, 4));
     assert_eq!(answer(&log, ask(0, 4, 10, 0)), (vec![], 0, 0, 4));
     assert_eq!(answer(&log, ask(3, 3, 10, 0)), (vec![], 0, 3, 3));
-    // Down from beyond the end begins at the end.
+    // Reading downwards from beyond the log begins at its last message.
     assert_eq!(answer(&log, ask(100, 0, 2, 0)), (vec![4, 5], 1, 100, 0));
     assert_eq!(answer(&log, ask(1, 0, 10, 0)), (vec![1], 0, 1, 0));
-    // Up excludes the end.
+    // Reading upwards excludes the end.
     assert_eq!(answer(&log, ask(2, 4, 10, 1)), (vec![2, 3], 0, 2, 4));
     assert_eq!(answer(&log, ask(0, 1, 10, 1)), (vec![], 0, 0, 1));
     assert_eq!(answer(&log, ask(6, 0, 10, 1)), (vec![], 0, 6, 0));
     assert_eq!(answer(&log, ask(0, 3, 2, 1)), (vec![1, 2], 1, 0, 3));
-    // Without a limit: "maybe more" always; up reads on, down and newest read nothing.
+    // Without a limit, `more` is always 1. Reading upwards returns everything. Reading downwards, or without bounds, returns nothing.
     assert_eq!(answer(&log, ask(1, 0, 0, 1)), (vec![1, 2, 3, 4, 5], 1, 1, 0));
     assert_eq!(answer(&log, ask(3, 0, 0, 0)), (vec![], 1, 3, 0));
     assert_eq!(answer(&log, ask(0, 0, 0, 0)), (vec![], 1, 0, 0));
@@ -75,12 +75,12 @@ fn an_answer_goes_on_behind_a_gap() {
     // The SDK for iOS asks in this way for the messages between 10 and 51.
     assert_eq!(answer(&log, ask(11, 52, 5, 1)), ((51..=55).collect(), 1, 11, 52));
     assert_eq!(answer(&log, ask(50, 9, 5, 0)), ((6..=10).collect(), 1, 50, 9));
-    // Other ranges are answered as requested: with a message before the gap, a range within the limit, a limit of 1, no limit.
+    // No extra messages are added if the range has a message before the gap, if it fits into the limit, or if the limit is 1 or 0.
     assert_eq!(answer(&log, ask(10, 52, 5, 1)).0, [10, 51]);
     assert_eq!(answer(&log, ask(51, 9, 5, 0)).0, [10, 51]);
     assert_eq!(answer(&log, ask(11, 52, 41, 1)).0, [51]);
     assert_eq!([answer(&log, ask(11, 52, 1, 1)).0, answer(&log, ask(11, 52, 0, 1)).0], [[51], [51]]);
-    // The end or the beginning of a log is no gap.
+    // The end or the beginning of a log is not a gap.
     assert_eq!([answer(&log, ask(1000, 59, 5, 0)).0, answer(&log, ask(u64::MAX, 59, 5, 0)).0], [[60], [60]]);
     (1..=10).for_each(|seq| log.remove(&group("g1"), seq));
     assert_eq!([answer(&log, ask(1, 52, 5, 1)).0, answer(&log, ask(5, 52, 5, 1)).0], [[51], [51]]);
@@ -95,7 +95,7 @@ fn a_negative_limit_gives_the_oldest_message_of_the_range() {
     assert_eq!(answer(&log, ask(3, 0, -1, 0)), (vec![1], 1, 3, 0));
     assert_eq!(answer(&log, ask(7, 4, -9, 0)), (vec![5], 1, 7, 4));
     assert_eq!(answer(&log, ask(3, 0, -1, 1)), (vec![3], 1, 3, 0));
-    // Nothing in the range: still "maybe more".
+    // `more` is 1 even if the range is empty.
     assert_eq!(answer(&log, ask(4, 4, -1, 0)), (vec![], 1, 4, 4));
     assert_eq!(answer(&log, ask(11, 0, -1, 1)), (vec![], 1, 11, 0));
 }
@@ -135,7 +135,7 @@ fn logs_of_queries() {
     assert_eq!(id("", 2, "u1", false), Err(ApiError::text("channel_id不能为空")));
 }
 
-/// The rules of `docs/protocol/semantics.md` §8, over a log that is a list.
+/// Reference model of the rules in `docs/protocol/semantics.md` §8. The log is a plain list.
 fn model(last: u64, start: u64, end: u64, limit: u64, up: bool) -> (Vec<u64>, u8) {
     let log: Vec<u64> = (1..=last).collect();
     let newest = |all: Vec<u64>| {

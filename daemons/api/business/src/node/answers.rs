@@ -42,12 +42,12 @@ pub struct Expected {
 }
 
 impl Expected {
-    /// Waits for the answer. `None`: there will be none, because the item is lost, or was settled as a failure.
+    /// Waits for the answer. `None`: there will be none, because the message was lost on the link, or the worker has reported a failure.
     pub async fn unless_settled(mut self, settled: oneshot::Receiver<()>) -> Option<ApiSendack> {
         // Cancel-safe: both branches only wait.
         tokio::select! {
             Ok(answer) = &mut self.answer => Some(answer),
-            // The answer arrives before the item is settled.
+            // If there is an answer, it arrives before the link reports the message as done (`settled`).
             _ = settled => self.answer.try_recv().ok(),
         }
     }

@@ -1,4 +1,4 @@
-//! One metrics page of all daemons of the node.
+//! Merges the metrics of all daemons of the node into one page.
 //!
 //! The pages are read from the admin sockets of the daemons, all in parallel. Samples get the labels `daemon` and `slot`, which separate the
 //! same metric of several processes. The HELP and TYPE lines of each family appear once. No label names the node, because the scraper adds it.
@@ -22,7 +22,7 @@ use crate::node::monitor::Noted;
 const ROOM: &str = "wk.cluster.room";
 
 /// Reads the pages of all other instances in the table that are `wanted`. Pages that do not arrive in
-/// time are left out, and the second value is their number.
+/// time are left out. Also returns the number of missing pages.
 pub async fn pages(table: &Table, me: InstanceName, wanted: impl Fn(Daemon) -> bool) -> (Vec<(InstanceName, String)>, u64) {
     let others = table.instances().filter(|row| row.name != me && wanted(row.name.daemon));
     let rows = others.filter(|row| row.dialable() && !row.health_socket.as_os_str().is_empty());
@@ -56,7 +56,7 @@ pub enum Lack {
     Clients(String),
 }
 
-/// Returns the worst problem of this node's cluster daemon. If it does not answer in time, this does not count as such a problem.
+/// Returns the worst problem of this node's cluster daemon. `None`: it has no problem, or does not answer in time.
 pub async fn lack(table: &Table) -> Option<Lack> {
     let row = table.instances().find(|row| row.name.daemon == Daemon::Cluster && row.dialable())?;
     let ask = async {
@@ -71,7 +71,7 @@ pub async fn lack(table: &Table) -> Option<Lack> {
     timeout(GATHER_DEADLINE, ask).await.ok().flatten()
 }
 
-/// Reads the notes of each process about a message. Processes of an earlier release, and those that do not answer in time, are left out.
+/// Reads the trace of a message from each process. Processes of an earlier release, and those that do not answer in time, are left out.
 pub async fn trace(table: &Table, message_id: MessageId) -> Vec<Noted> {
     noted(table, |_| true, message_id).await
 }

@@ -14,7 +14,7 @@ use crate::node::{NodeError, gather};
 /// Metrics of one process, as a Prometheus page.
 pub type ProcessMetrics = (InstanceName, String);
 
-/// Notes of one process about a message.
+/// Trace of a message in one process.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Noted {
     pub process: InstanceName,
@@ -30,7 +30,7 @@ pub trait Monitor: Send + Sync + 'static {
     async fn logins(&self, request: worker::LoginsRequest) -> (Vec<worker::LoginsReply>, Vec<InstanceName>);
     /// Closes one connection, through the owner of its user.
     async fn kick(&self, request: worker::KickRequest) -> Result<(), NodeError>;
-    /// Cached receivers of one channel, from its owner, or of all channels, from all channel workers.
+    /// Cached receivers of one channel, or of all channels.
     async fn tags(&self, request: worker::TagsRequest) -> Result<Vec<worker::Tag>, NodeError>;
     /// Drops the cached receivers of a channel.
     async fn drop_tag(&self, channel: cluster::ChannelRef) -> Result<(), NodeError>;
@@ -67,9 +67,9 @@ pub trait Monitor: Send + Sync + 'static {
 /// The implementation for a running node.
 #[derive(Clone)]
 pub struct Neighbours {
-    /// Lists.
+    /// Client of the cluster daemon.
     pub data: ClusterData,
-    /// Control calls.
+    /// Control calls to the other daemons.
     pub owners: Owners,
     /// Name of this process.
     pub me: InstanceName,

@@ -1,7 +1,8 @@
 //! Control calls to the workers that own a key.
 //!
 //! Each attempt looks up the owner in the node table. If the worker is no longer the owner, or cannot be reached, the call is retried after the
-//! next change of the table (or a short pause) until the deadline. All calls here are idempotent: they set rows, and never add to them.
+//! next change of the table (or a short pause) until the deadline. All calls here are idempotent: they overwrite values, and never increment or
+//! append.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::future::Future;
@@ -39,7 +40,7 @@ pub enum OwnerError {
     OutOfReach {
         /// Bucket of the key.
         bucket: u16,
-        /// Last attempt, for the log.
+        /// Error of the last attempt, for the log.
         detail: String,
     },
     /// A gateway or the cluster daemon did not answer in time, or answered with an error.
@@ -278,7 +279,7 @@ impl Owners {
         (uids, answer)
     }
 
-    /// Changes rows of (uid, 1).
+    /// Changes the rows of a user (channel type 1).
     pub async fn change_user(&self, uid: &str, commands: Vec<Command>) -> Result<(), OwnerError> {
         let request = pb::ChangeRequest { commands };
         let call = |channel| {
@@ -298,7 +299,7 @@ impl Owners {
         self.call(Pool::Channel, Bucket::of(routing_id), call).await.map(drop)
     }
 
-    /// Reads the current state of streams in one channel. A full answer has only the first of them.
+    /// Reads the current state of streams in one channel. If the answer reaches its size limit, it has only the first streams.
     pub async fn events(&self, channel_id: &str, streams: Vec<EventsOf>) -> Result<Vec<Events>, OwnerError> {
         let request = EventsRequest { of: streams };
         let call = |channel| {

@@ -9,8 +9,8 @@ use wk_proto::cluster::v1 as pb;
 use crate::limits::RUNNING_DEADLINE;
 use crate::node::owners::Owners;
 
-/// Reads the current state of these streams, in the same order. A result without `keys` means: use the stored state. The owner has nothing newer, or
-/// did not answer in time. The stored state lacks at most the last second.
+/// Reads the current state of these streams, in the same order. A result has no `keys` if the owner has nothing newer, or did not answer in time. The
+/// caller then uses the stored state, which is at most one second old.
 pub async fn running(owners: &Owners, streams: Vec<pb::EventsOf>) -> Vec<pb::Events> {
     let mut all = vec![pb::Events::default(); streams.len()];
     let mut channels: BTreeMap<String, (Vec<usize>, Vec<pb::EventsOf>)> = BTreeMap::new();

@@ -17,7 +17,7 @@ use crate::node::NodeError;
 /// Outcome of an event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outcome {
-    /// `None`: the fields below are set.
+    /// Reason of a refusal. `None`: the event was accepted, and the fields below are set.
     pub refused: Option<Refused>,
     /// Number of events so far, as stored for the event's key. Deltas do not count.
     pub seq: u64,
@@ -83,8 +83,8 @@ impl Outcomes {
         let bucket = ChannelKey::new(event.channel_id, event.channel_type).bucket();
         let (answer, answered) = oneshot::channel();
         let (open, ticket) = {
-            // Assign the number and push the event under one lock, so that numbers have the order of the link. The
-            // owner treats a number up to the last stored one as a repetition.
+            // Assign the number and push the event under one lock, so that events are sent in the order of their numbers. The owner treats an event
+            // as a duplicate if its number is not above the last stored number.
             let mut waiting = self.waiting.lock();
             waiting.last += 1;
             event.number = waiting.last;
@@ -99,8 +99,8 @@ impl Outcomes {
         match outcome {
             Ok(Ok(outcome)) => Ok(outcome),
             _ => {
-                // Settle the item, so that no later owner gets it: the backend is told that the event has failed. An owner that already has the
-                // event drops it when it is late.
+                // The backend is told that the event has failed. So remove the event from the link, or a later owner would still get it. An owner
+                // that already has the event drops it after its deadline.
                 if let Some(ticket) = ticket {
                     links.settle(ticket);
                 }

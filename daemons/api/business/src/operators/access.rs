@@ -1,4 +1,5 @@
-//! `wk.api.v1.Access` (`proto/wk/api/v1/api.proto`): `wkctl manager password` on the link socket, which only root and the node's user reach.
+//! `wk.api.v1.Access` (`proto/wk/api/v1/api.proto`): the service behind `wkctl manager password`. It runs on the link socket, which only root and the
+//! node's user can open.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use wk_proto::api::v1::access_server::{self, AccessServer};
 use super::{ADMIN, SignIn};
 use crate::actions::Action;
 
-/// Maximum length of a password, which is that of the field on the sign-in page. Unit: bytes.
+/// Maximum length of a password. The field on the sign-in page has the same limit. Unit: bytes.
 const PASSWORD_BYTES_MAX: usize = 1000;
 
 #[derive(Debug, Clone)]
@@ -44,7 +45,7 @@ impl access_server::Access for Access {
         });
         let made = set.await.map_err(|err| Status::internal(err.to_string()))?;
         let password = made.map_err(|err| Status::internal(format!("the password was not changed: {err}")))?;
-        tracing::info!(operator = ADMIN, "a new password");
+        tracing::info!(operator = ADMIN, "the password was changed");
         self.0.ledger.note("wkctl", &Action::SetPassword { name: ADMIN.into() }, "");
         Ok(Response::new(pb::SetPasswordReply { name: ADMIN.into(), password }))
     }

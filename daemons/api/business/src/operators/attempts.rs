@@ -1,4 +1,4 @@
-//! Limits on attempts to sign in. Whoever guesses passwords must wait, others need not.
+//! Rate limits for attempts to sign in. They slow down password guessing without blocking other operators.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv6Addr};
@@ -11,7 +11,7 @@ use crate::limits::{SIGN_IN_SITES_KNOWN, SIGN_INS_OF_NODE, SIGN_INS_OF_SITE, SIG
 pub struct Origin {
     /// Address of the client.
     pub address: IpAddr,
-    /// A browser in which this operator has signed in before. Attempts of strangers with the same address do not block it.
+    /// A browser in which this operator has signed in before. Failed attempts of other people from the same address do not block this browser.
     pub browser: Option<u64>,
 }
 
@@ -24,7 +24,7 @@ impl From<IpAddr> for Origin {
 /// Attempts with the same source are counted together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Source {
-    /// An IP address. For IPv6 it is the network of a customer, who has any number of addresses.
+    /// An IP address. For IPv6 it is the /48 network, because one customer can use all its addresses.
     Site(IpAddr),
     Browser(u64),
 }
@@ -39,11 +39,11 @@ impl Source {
     }
 }
 
-/// Recent attempts, without successful ones.
+/// Recent attempts that have not succeeded.
 #[derive(Debug, Default)]
 pub(super) struct Attempts {
     failed: VecDeque<(Instant, Source)>,
-    /// Addresses from which somebody has signed in, the latest last. The limit of the node does not apply to them, nor to known browsers.
+    /// Addresses from which somebody has signed in, oldest first. The limit of the node does not apply to them, nor to known browsers.
     known: VecDeque<Source>,
 }
 
@@ -106,7 +106,7 @@ mod tests {
         for _ in 0..4 {
             assert_eq!(attempts.begin(after(61), browser), Ok(()));
         }
-        assert!(attempts.begin(after(61), browser).is_err(), "a browser that somebody has taken guesses no faster");
+        assert!(attempts.begin(after(61), browser).is_err(), "a stolen browser cookie has the same limit");
     }
 
     #[test]

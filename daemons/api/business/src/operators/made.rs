@@ -1,5 +1,5 @@
-//! Operators that were created in the pages: `<data>/api/operators`. The file is read for every check, so that a change applies at once in every
-//! process.
+//! Operators that were created in the manager's pages. They are stored in `<data>/api/operators`. The file is read for every check, so that a change
+//! applies at once in every process.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,7 @@ impl Made {
         Rights::parse(&self.rights)
     }
 
-    /// Returns the data that the mark of a session depends on. A change ends the sessions.
+    /// Returns the data to which this operator's sessions are bound. When it changes, the sessions end.
     pub(super) fn mark(&self) -> String {
         format!("{}\n{}", self.hash, self.rights)
     }
@@ -82,7 +82,7 @@ impl Operators {
     /// Returns all operators, sorted by name. Empty if the file cannot be read.
     pub fn all(&self) -> Vec<Made> {
         self.read().unwrap_or_else(|err| {
-            tracing::warn!(%err, file = %self.path.display(), "operators that were made in the pages are not known");
+            tracing::warn!(%err, file = %self.path.display(), "cannot read the operators that were created in the pages");
             Vec::new()
         })
     }

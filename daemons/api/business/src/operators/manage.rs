@@ -1,11 +1,11 @@
-//! Changes of operators by operators, including their own passwords.
+//! Creates, changes and removes operators, and sets their passwords.
 
 use super::made::{self, MadeError};
 use super::rights::OPERATORS;
 use super::{ADMIN, Account, Rights, SignIn};
 use crate::ledger::BACKEND;
 
-/// Length of a password. The minimum makes guessing hopeless at [`crate::limits::SIGN_INS_OF_NODE`] attempts a minute. Unit: bytes.
+/// Allowed length of a password. The minimum makes guessing hopeless at [`crate::limits::SIGN_INS_OF_NODE`] attempts a minute. Unit: bytes.
 pub const PASSWORD_BYTES: std::ops::RangeInclusive<usize> = 8..=1000;
 
 /// Maximum length of a name. Unit: characters.
@@ -16,7 +16,7 @@ pub const NAME_SIGNS_MAX: usize = 50;
 pub enum Origin {
     /// `auth.users` or `manager.password`. The pages can change nothing.
     Configured,
-    /// The first start. The pages can change the password.
+    /// The admin that was created at the first start. The pages can change the password.
     First,
     /// Created in the pages by this operator. The pages can change everything.
     Made(String),
@@ -30,10 +30,10 @@ pub struct Known {
     pub origin: Origin,
 }
 
-/// Names that the ledger uses for other authors than operators.
+/// Reserved names: the ledger uses them for authors that are not operators.
 const TAKEN: [&str; 2] = [BACKEND, "wkctl"];
 
-/// Returns whether a name is allowed: easy to tell from others, and possible in a configuration.
+/// Returns whether a name is allowed. Names must be easy to distinguish, and valid in the configuration.
 pub fn is_name(name: &str) -> bool {
     let plain = |sign: char| sign.is_alphanumeric() || "._-@".contains(sign);
     !TAKEN.contains(&name) && !name.is_empty() && name.chars().count() <= NAME_SIGNS_MAX && name.chars().all(plain)
@@ -69,7 +69,7 @@ impl SignIn {
         self.made.change(|operators| made::add(operators, name, password, rights, by))
     }
 
-    /// Changes the rights of a created operator, and the password unless it is empty. Existing sessions end.
+    /// Changes the rights of an operator who was created in the pages. Also changes the password, unless `password` is empty. Existing sessions end.
     pub fn alter(&self, name: &str, password: &str, rights: &Rights) -> Result<(), MadeError> {
         self.made.change(|operators| {
             if !rights.change(OPERATORS) && !self.others_manage(operators, name) {
@@ -79,7 +79,7 @@ impl SignIn {
         })
     }
 
-    /// Removes a created operator, and ends the sessions.
+    /// Removes an operator who was created in the pages, and ends this operator's sessions.
     pub fn remove(&self, name: &str) -> Result<(), MadeError> {
         self.made.change(|operators| {
             if !self.others_manage(operators, name) {

@@ -16,7 +16,8 @@ impl Rights {
         Self(resources.iter().map(|resource| ((*resource).to_owned(), actions.to_owned())).collect())
     }
 
-    /// COMPAT: on the business port a caller with the manager token has no name, and so no rights to plugins.
+    /// Returns the rights of a backend. COMPAT: on the business port, the manager token does not identify an operator, so it gives no rights to
+    /// plugins.
     pub fn of_backend() -> Self {
         Self::of(&["slotMigrate", "slotElection", "clusterchannelMigrate", "clusterchannelStart", "clusterchannelStop"], "*")
     }
@@ -45,12 +46,12 @@ impl Rights {
             }
     }
 
-    /// Returns whether the operator may only look.
+    /// Returns whether the operator has only read access.
     pub fn changes_nothing(&self) -> bool {
         !self.0.iter().any(|(of, actions)| !of.eq_ignore_ascii_case(TEXTS) && actions.contains(['*', 'w']))
     }
 
-    /// Returns the rights to these tasks, and to look at everything.
+    /// Returns write access for these *tasks* (groups of resources, such as [`NODE`]), and read access to everything.
     pub fn to_tasks(tasks: &[&str], reads_texts: bool) -> Self {
         let texts = (!reads_texts).then(|| (TEXTS.to_owned(), "none".to_owned()));
         let look = ("*".to_owned(), "r".to_owned());
@@ -62,10 +63,10 @@ impl Rights {
 pub const NODE: &str = "node";
 /// Task: users, channels and their messages.
 pub const PEOPLE: &str = "people";
-/// Task: other operators. It allows an operator to get every right.
+/// Task: other operators. An operator with this task can grant themselves every right.
 pub const OPERATORS: &str = "operators";
 
-/// Right to install plugins. Like [`OPERATORS`], it allows an operator to get every right.
+/// Right to install plugins. As with [`OPERATORS`], an operator can use it to gain every other right.
 pub const INSTALL: &str = "pluginInstall";
 
 /// Resource that controls whether an operator may read messages of users: `texts:none`.
@@ -115,8 +116,8 @@ pub fn changed(method: &Method, path: &str) -> Option<&'static str> {
     }
 }
 
-/// Does the same for the manager port, where operators without rights to change anything can sign in. Routes need a right unless they are known to
-/// only read. This includes new routes.
+/// Like [`changed`], for the manager port, where read-only operators can sign in. Every route needs a right unless it is known to be read-only, so
+/// new routes are protected by default.
 pub fn changed_by_operators(method: &Method, path: &str) -> Option<&'static str> {
     match path {
         _ if matches!(*method, Method::GET | Method::HEAD) => None,

@@ -19,7 +19,7 @@ pub(super) struct Claims {
     /// Name of the operator.
     #[serde(default)]
     pub(super) username: String,
-    /// Mark of the operator's password. A new password makes the token invalid.
+    /// Keyed hash of the operator's password, so that a new password makes the token invalid.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(super) mark: String,
 }
@@ -42,7 +42,7 @@ mod tests {
         let token = wk_token::sign(&key, &claims);
         assert_eq!(read(&key, &token, 19), Ok(claims));
         assert_eq!(read(&key, &token, 20), Err(TokenError::Invalid));
-        // Programs that know `jwt.secret` write only what they need.
+        // Programs that know `jwt.secret` set only the required claims.
         let short = wk_token::sign(&key, &json!({"username": "ann", "exp": 20}));
         assert_eq!(read(&key, &short, 19).map(|claims| claims.username), Ok("ann".into()));
     }

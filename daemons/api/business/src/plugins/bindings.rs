@@ -1,4 +1,5 @@
-//! Users for whom plugins answer. A user may have several plugins, and a plugin many users. Neither the user nor the plugin has to exist.
+//! A *binding* lets a plugin answer the messages that are sent to a user. A user may have several plugins, and a plugin may have many users. Neither
+//! the user nor the plugin has to exist.
 
 use std::cmp::Reverse;
 

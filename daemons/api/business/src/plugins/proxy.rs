@@ -10,7 +10,7 @@ use wk_proto::plugin::v1 as pb;
 use super::{PluginHost, is_absent};
 use crate::error::{CarriedOut, Problem, json};
 
-/// Headers that are not forwarded: those of a single connection (RFC 9110 §7.6.1), and the length, which is computed again.
+/// Headers that are not forwarded: hop-by-hop headers (RFC 9110 §7.6.1), and the length, which is computed again.
 const OF_THE_CONNECTION: [HeaderName; 7] = [
     header::CONNECTION,
     header::TE,

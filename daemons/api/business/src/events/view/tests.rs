@@ -65,7 +65,7 @@ fn a_text_that_a_backend_has_replaced_is_not_shown() {
     };
     let replaced = |payload: &str, version, status| replaced_in(payload, version, vec![key("main", status, 1, "你好")]);
     assert!(!replaced("thinking", 0, EventStatus::Closed), "the node does not complete every payload");
-    assert!(!replaced(r#"{"type":1,"content":"\u4f60好"}"#, 1, EventStatus::Closed), "that was the node");
+    assert!(!replaced(r#"{"type":1,"content":"\u4f60好"}"#, 1, EventStatus::Closed), "the node itself made this edit");
     assert!(replaced(r#"{"content":"recalled"}"#, 2, EventStatus::Closed));
     assert!(replaced("recalled", 1, EventStatus::Closed));
     let finished =

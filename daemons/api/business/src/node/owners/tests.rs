@@ -13,7 +13,7 @@ use super::*;
 
 type Tables = watch::Sender<Arc<Table>>;
 
-/// Two user workers in `dir`, of which `slots` have a share.
+/// Two user workers in `dir`, of which only those in `slots` own users.
 fn table(dir: &Path, epoch: u64, slots: &[u32]) -> Arc<Table> {
     let row = |slot: u64| node::Instance {
         name: format!("worker.user@{slot}"),
@@ -27,11 +27,11 @@ fn table(dir: &Path, epoch: u64, slots: &[u32]) -> Arc<Table> {
     Arc::new(node::Table { epoch, instances: vec![row(0), row(1)], pools: vec![pool], ..node::Table::default() }.into())
 }
 
-/// A user worker that refuses users of others, as the real one does.
+/// A user worker that refuses users that another worker owns, as the real one does.
 struct Worker {
     me: InstanceName,
     tables: Arc<Tables>,
-    /// The share moves to these slots during the first request.
+    /// Table that takes effect during the first request, so that users move to other workers.
     moves: Mutex<Option<Arc<Table>>>,
 }
 
@@ -81,7 +81,7 @@ async fn very_many_users_are_asked_for_in_parts() {
     let me = InstanceName { daemon: Daemon::Worker(Pool::User), slot: 0 };
     let worker = Worker { me, tables: Arc::clone(&tables), moves: Mutex::default() };
     let listener = UnixListener::bind(dir.path().join("0.sock")).expect("a socket");
-    // A server as tonic makes it: it takes 4 MiB.
+    // The server has tonic's default limit of 4 MiB for a request.
     tokio::spawn(serve(listener, Routes::new(UserAdminServer::new(worker)), ServeOptions::default(), std::future::pending()));
     let retries = IntCounter::new("retries", "of the test").expect("a counter");
     let owners = Owners::new(TableWatch::from_channel(tables.subscribe()), retries);

@@ -1,4 +1,4 @@
-//! Api of a node that does not serve. It passes requests on to the node that does ([`crate::proxy`]).
+//! The api on a node that only keeps a copy of the data. It forwards requests to the serving node ([`crate::proxy`]).
 
 use std::net::TcpListener;
 use std::pin::pin;
@@ -17,7 +17,7 @@ use crate::http::routes::away::{Away, router};
 use crate::proxy::{Port, Proxy};
 use crate::{demo, listen, service};
 
-/// Runs the api. Until this node serves, requests are passed on to the node that does.
+/// Runs the api. While another node is the serving node, requests are forwarded to it.
 ///
 /// # Errors
 /// See [`service::run`].
@@ -30,7 +30,7 @@ pub async fn run(context: Context) -> Result<(), Failure> {
     Box::pin(service::run(context, metrics)).await
 }
 
-/// Alerts operators when this node has lost the others, and when they are back, whether this node serves or not.
+/// Alerts operators when this node loses contact with the other nodes, and when contact is restored. It runs on every node, serving or not.
 fn tell_when_lost(context: &Context, metrics: &ApiMetrics) {
     let Some(config) = Config::new(context.config()).ok().filter(|_| context.config().cluster.has_others()) else { return };
     let alerts = Alerts::when_lost(&config, &context.config().data_path());
@@ -40,7 +40,7 @@ fn tell_when_lost(context: &Context, metrics: &ApiMetrics) {
     }
 }
 
-/// Passes requests on until this node serves (true), or until the process has to end (false).
+/// Forwards requests. Returns true when this node becomes the serving node, or false when the process has to exit.
 async fn pass_on(context: &Context, metrics: &ApiMetrics) -> Result<bool, Failure> {
     let (proxy, table) = (Proxy::new(metrics.clone()), context.table());
     let away = Away {
@@ -90,7 +90,7 @@ struct Ports<'a> {
     /// Settings for TLS, once a port needs them.
     secure: Option<Arc<ServerConfig>>,
     stop: CancellationToken,
-    /// Tasks that end when their port has no armed accept any more.
+    /// Tasks that end when their port has stopped accepting connections.
     disarmed: JoinSet<()>,
 }
 
@@ -107,7 +107,7 @@ impl Ports<'_> {
             }
         };
         if port == Port::Demo {
-            // Visitors of the demo stay until they or the node leave. Do not wait for them.
+            // Connections of the demo stay open until the visitor leaves or the node stops, so do not wait for them.
             drop(tokio::spawn(serving));
         } else {
             // Requests in flight are finished, also when this node begins to serve meanwhile.
@@ -117,7 +117,7 @@ impl Ports<'_> {
         Ok(())
     }
 
-    /// Returns when no connection is accepted any more. Until then a new request might still be passed on.
+    /// Returns when no connection is accepted any more. Until then a new request might still be forwarded.
     async fn close(self) {
         self.stop.cancel();
         self.disarmed.join_all().await;

@@ -1,7 +1,7 @@
 //! Chat demo (`docs/demo.md`): a page with two people, who are ordinary clients, and a few routes that do the work of an application's backend.
 //!
-//! Each visitor gets a session: two users, a group, and a key that opens the routes for this session alone. Requests name the people of the
-//! session, never an id. The rules in [`wk_types::demo`] separate these users from all others.
+//! Each visitor gets a session: two users, a group, and a key that authorizes requests for this session only. Requests refer to the users by role
+//! (`ann`, `ben`), never by uid. The rules in [`wk_types::demo`] separate these users from all others.
 
 mod assistant;
 mod page;
@@ -44,12 +44,12 @@ pub(crate) struct Demo {
     config: config::Demo,
     control: Control,
     sessions: Arc<Sessions>,
-    /// Permits for streams of states, and for relayed connections.
+    /// Permits for WebSockets that report the daemons' states, and (`relays`) for connections that are relayed to the gateway.
     streams: Arc<Semaphore>,
     relays: Arc<Semaphore>,
     /// Permits for answers of the assistant.
     answers: Arc<Semaphore>,
-    /// Ends streams, relays and answers, which have no end of their own.
+    /// Cancels the background tasks: state streams, relays and answers of the assistant.
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -89,7 +89,7 @@ impl Demo {
     pub(crate) async fn remove_old(&self, now_s: i64) {
         for session in self.sessions.over(now_s) {
             if let Err(err) = people::remove(&*self.api.node, &session).await {
-                tracing::warn!(session, %err, "a demo session is removed later");
+                tracing::warn!(session, %err, "cannot remove a demo session, will retry");
                 continue;
             }
             let (sessions, id) = (self.sessions.clone(), session.clone());
@@ -105,7 +105,7 @@ impl Demo {
         self.tasks.wait().await;
     }
 
-    /// Returns the key that opens the routes for a session.
+    /// Returns the key that authorizes the requests of a session.
     fn key(&self, session: &str) -> String {
         format!("{session}.{}", self.api.sign_in.form(&format!("demo {session}")))
     }

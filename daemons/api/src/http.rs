@@ -1,5 +1,5 @@
 //! HTTP for programs: [`routes`] decode a request, make one call and encode the answer. [`auth`] and [`status`] are middleware for them. [`inside`]
-//! takes requests of other processes of the node.
+//! handles requests from other processes of the node.
 
 pub mod auth;
 mod foreign;

@@ -1,4 +1,4 @@
-//! Items that workers send to the api, on their own links.
+//! Dispatches the items that workers send to the api over their links.
 
 use wk_backends::datasource::pull::Pulls;
 use wk_backends::hooks::Hooks;

@@ -4,15 +4,15 @@
 //! |---|---|
 //! | [`http`] | routes for programs: decode a request, make one call, encode the answer |
 //! | [`listen`] | ports and their connections |
-//! | [`proxy`], [`away`] | a node that does not serve passes requests on |
-//! | [`incoming`] | items of workers |
+//! | [`proxy`], [`away`] | a node that only keeps a copy forwards requests to the serving node |
+//! | [`incoming`] | items that workers send to the api |
 //! | `demo` | a chat for visitors, on a port of its own |
 //!
-//! The rest is in crates of its own, so that the compiler holds who may use whom:
+//! The rest is in separate crates, so that the compiler enforces the dependencies between them:
 //!
 //! | Crate | What is there | Uses |
 //! |---|---|---|
-//! | `wk-business` | decisions, requests and answers, operators, access to the rest of the node, limits, metrics | |
+//! | `wk-business` | business logic, requests and answers, operators, access to the rest of the node, limits, metrics | |
 //! | `wk-backends` | calls to the programs of customers: webhooks, hooks, the data source | `wk-business` |
 //! | `wk-manager` | pages of operators, charts, alerts | both |
 //! | `wk-import` | imports the data of an original server | both |
@@ -20,10 +20,11 @@
 //! [`service`] starts and stops them all. On a node that does not serve, [`away`] runs instead.
 //!
 //! Invariants
-//! - Rows are written through the worker that owns their key. Only an import writes around it (`docs/links-and-moves.md` §7). Reads go to the
-//!   cluster. So do positions in conversations: the larger one wins, whichever process writes it.
-//! - The business API takes requests only while the node is admitted and not quiescing. Otherwise it answers 503. Pages for operators answer earlier.
-//! - A webhook cursor moves only past messages that the backend has taken, or that are stored as dead letters.
+//! - Rows are written through the worker that owns their key. Only an import bypasses this worker (`docs/links-and-moves.md` §7). Reads go directly
+//!   to the cluster. Read positions in conversations are also written directly, because the larger position always wins.
+//! - The business API takes requests only while the node is admitted and not quiescing. Otherwise it answers 503. The pages for operators are
+//!   available before admission.
+//! - A webhook cursor moves only past messages that the backend has accepted, or that are stored as dead letters.
 //!
 //! Deliberately absent: caches of rows (the owners have them) and a queue of webhooks (the journal is the queue).
 

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 /// Bodies up to this announced size do not count towards `BODIES_BYTES_MAX`. Only `REQUESTS_MAX` limits them. Unit: bytes.
 pub const BODY_BYTES_USUAL: usize = 64 << 10;
-/// Connections of one listener. A further one replaces the connection that has been idle for longest.
+/// Maximum number of connections of one listener. Beyond it, a new connection replaces the connection that has been idle for longest.
 pub const CONNECTIONS_MAX: usize = 8192;
 /// Timeout from the first byte of a request to the end of its head.
 pub const HEAD_WITHIN: Duration = Duration::from_secs(20);
-/// Largest head of a request. Unit: bytes. Addresses alone may have 64 KiB.
+/// Maximum size of a request's head (request line and headers). The URL alone may have 64 KiB. Unit: bytes.
 pub const HEAD_BYTES_MAX: usize = 96 << 10;
-/// Heads larger than this are read in turns. Unit: bytes.
+/// A larger head needs a permit, see [`LARGE_HEADS_MAX`]. Unit: bytes.
 pub const HEAD_BYTES_USUAL: usize = 16 << 10;
-/// Large heads that one listener waits for at a time. Further ones are not read.
+/// Maximum number of large heads that one listener reads at a time. Further connections with a large head are closed.
 pub const LARGE_HEADS_MAX: usize = 512;
 /// On a stop, an accepted connection that has not sent a byte is closed this long after its accept. A client's first bytes arrive after one round
 /// trip.
@@ -31,29 +31,32 @@ pub const CLIENT_IDLE_MAX: Duration = Duration::from_secs(10);
 pub const CLIENT_BODY_BYTES_MAX: usize = 64 << 10;
 /// Like [`CLIENT_BODY_BYTES_MAX`], for an edit: a payload of the largest size in base64. Unit: bytes.
 pub const CLIENT_EDIT_BYTES_MAX: usize = 2 << 20;
-/// Longest time in which a client fetches an answer. A client that reads a little now and then would hold its memory for ever.
+/// Time limit for a client to download an answer. Without it, a very slow reader could hold the answer's memory forever.
 pub const CLIENT_ANSWER_MAX: Duration = Duration::from_secs(120);
 /// Entries in an answer on the port for clients: messages, conversations, or members.
 pub const CLIENT_PAGE: u32 = 100;
 /// Newest messages of each conversation in a list on the port for clients.
 pub const CLIENT_RECENTS: i64 = 20;
-/// Time after which a client may make one more request. Beyond `CLIENT_REQUESTS_AT_ONCE` requests the answer is 503.
+/// Rate limit of a client: one request in this interval, with bursts of `CLIENT_REQUESTS_AT_ONCE`. Above the limit, the answer is 503.
 pub const CLIENT_REQUEST_EVERY: Duration = Duration::from_millis(50);
-/// Counters for these requests, 8 bytes each. Users whose names have the same hash share one.
+/// Number of counters for the rate limit, 8 bytes each. Users whose names have the same hash share one.
 pub const CLIENT_COUNTERS: usize = 64 << 10;
-/// Time that a request of a client waits for its place among `REQUESTS_MAX`. With `REQUEST_DEADLINE` it is less than the 60 s that proxies wait.
+/// Time that a request of a client waits for one of the `REQUESTS_MAX` permits. This time plus `REQUEST_DEADLINE` is less than the usual proxy
+/// timeout of 60 s.
 pub const CLIENT_PATIENCE: Duration = Duration::from_secs(20);
-/// Maximum number of requests in flight of a client. Browsers open fewer. A higher number would let one user take the places of others.
+/// Maximum number of requests in flight for one user. Browsers send fewer. A higher number would let one user take the permits of others.
 pub const CLIENT_REQUESTS_MAX: usize = 20;
-/// Maximum number of lists in flight of a client. They are made one after the other, and other users may have to wait for them.
+/// Maximum number of one user's requests in flight that list conversations or commands. They run one after the other, and other users may have to
+/// wait for them.
 pub const CLIENT_LISTS_MAX: usize = 4;
 /// Extra time of a request for each whole MiB of its body. It is enough to store a list of members on a slow disk.
 pub const REQUEST_DEADLINE_PER_MIB: Duration = Duration::from_secs(30);
 /// Large bodies that are parsed at a time. Parsed values take up to ten times the memory of the body.
 pub const BODIES_BESIDE: usize = 2;
-/// Bytes that are still read of a body that is too large, because some clients read the answer only after they have sent everything. Unit: bytes.
+/// If a body is too large, up to this much of it is read and discarded, because some clients read the answer only after they have sent everything.
+/// Unit: bytes.
 pub const BODY_BYTES_DROPPED: usize = 64 << 20;
-/// Unsettled items that the api keeps for one channel worker.
+/// Maximum number of unacknowledged items that the api keeps for one channel worker.
 pub const LINK_RING_ITEMS: usize = 16 << 10;
 /// Bytes of these items, see [`LINK_RING_ITEMS`]. Unit: bytes.
 pub const LINK_RING_BYTES: usize = 64 << 20;
@@ -68,7 +71,8 @@ pub const INSIDE_HEADERS_BYTES: usize = 64 << 10;
 pub const PASSED_PATIENCE: Duration = Duration::from_secs(12);
 /// Like [`PASSED_PATIENCE`], for probes, which have to answer soon.
 pub const PASSED_PROBE: Duration = HEALTH_DEADLINE;
-/// Retries of a request when the node that had it is lost. The bound keeps a request that kills each node from going through the whole cluster.
+/// Maximum number of retries of a forwarded request after the serving node has failed. It prevents one harmful request from crashing every node in
+/// turn.
 pub const PASSED_AGAIN_MAX: u32 = 2;
 /// Largest body that is kept for a retry. A request with a larger body is sent once. Unit: bytes.
 pub const PASSED_BODY_KEPT_MAX: usize = 1 << 20;
@@ -81,7 +85,7 @@ pub const PASSED_IDLE_TIME: Duration = Duration::from_secs(60);
 
 /// `/health` answers within this time.
 pub const HEALTH_DEADLINE: Duration = Duration::from_millis(1500);
-/// Timeout of the query of `/readyz` for the disk of the cluster daemon. Many probes wait one second.
+/// Time that `/readyz` waits for the cluster daemon's report on its disk. It is short because many probes time out after one second.
 pub const READY_DEADLINE: Duration = Duration::from_millis(700);
 
 /// Sessions of the chat demo. Further visitors wait until one is removed. At most this many sessions begin in one day.
@@ -96,7 +100,7 @@ pub const DEMO_REMOVE_EVERY: Duration = Duration::from_secs(60);
 pub const DEMO_REQUESTS: u32 = 300;
 /// See [`DEMO_REQUESTS`].
 pub const DEMO_WINDOW: Duration = Duration::from_secs(10);
-/// Streams of states, and also relayed connections, at a time. Further visitors go without.
+/// Maximum number of the demo's state streams. The same limit applies to its relayed connections. Further ones are refused.
 pub const DEMO_STREAMS_MAX: usize = 200;
 /// Answers that the demo's assistant writes at a time.
 pub const DEMO_ANSWERS_MAX: usize = 20;
@@ -108,13 +112,14 @@ pub const DEMO_FRAME_BYTES_MAX: usize = 64 << 10;
 pub const DEMO_DIAL_DEADLINE: Duration = Duration::from_secs(5);
 /// Idle timeout of a relayed connection. The page pings every 25 s.
 pub const DEMO_RELAY_IDLE: Duration = Duration::from_secs(100);
-/// Interval of pings on an idle stream of the server's parts. Many proxies close connections that are idle for 60 s.
+/// Interval of pings on an idle state stream of the demo. Many proxies close connections that are idle for 60 s.
 pub const DEMO_PARTS_PING: Duration = Duration::from_secs(25);
-/// Pauses before a retry to open the demo's port: while the previous process may still have it, and after [`DEMO_PORT_PATIENCE`].
+/// Pauses between attempts to open the demo's port. The first applies while the previous process may still have the port, the second after
+/// [`DEMO_PORT_PATIENCE`].
 pub const DEMO_PORT_PAUSES: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 /// Longest time for which a visitor can keep a worker dead. Unit: s.
 pub const DEMO_DEAD_MAX_S: u64 = 5;
-/// The previous process should have closed the demo's port by then. After it the log has a warning.
+/// Time within which the previous process should close the demo's port. If the port is still in use after this time, a warning is logged.
 pub const DEMO_PORT_PATIENCE: Duration = Duration::from_secs(10);
 
 const _: () = assert!(DEMO_SESSIONS_OF_VISITOR * 5 < DEMO_SESSIONS_MAX, "one visitor shuts nobody out");

@@ -1,7 +1,7 @@
 //! Serves a port: accepts connections, answers their requests, and closes idle ones to make room for others.
 //!
-//! Strangers cannot block a port. The head of a request has a deadline. When all places are taken, a new connection gets the place of the connection
-//! that has been idle for longest ([`places`]). On the port for clients, it waits until a connection is idle.
+//! Unauthenticated clients cannot block a port. The head of a request has a deadline. At the connection limit, a new connection replaces the one that
+//! has been idle for longest ([`places`]). On the port for clients, busy connections are never replaced, so the new connection waits.
 
 use std::convert::Infallible;
 use std::io;
@@ -50,9 +50,8 @@ pub struct Timeouts {
     /// Time limit for a client to fetch an answer. After it, the connection is closed. `None`: it is closed only when the client reads nothing for a
     /// while.
     ///
-    /// With a limit, every connection becomes idle sooner or later. So a new connection waits for an idle one, and no connection with a request in
-    /// flight is closed for it.
-    /// This also holds while a large answer is being fetched.
+    /// With a limit, every connection becomes idle sooner or later. So at the connection limit, a new connection waits for an idle one. It never
+    /// replaces a connection that has a request in flight or is downloading a large answer.
     pub answer: Option<Duration>,
 }
 
@@ -103,7 +102,7 @@ fn serve_at_most(
             clients.spawn(port.clone().talk(conn, peer, closing.clone()));
         }
         drop(armed);
-        // Closing ends connections without a byte at once, so wait until there are none.
+        // `closing` immediately ends connections that have sent nothing yet. So first give them time to send their request.
         ready.heard_all().await;
         closing.cancel();
         clients.close();
@@ -169,12 +168,12 @@ pub struct Ending {
 }
 
 impl Ending {
-    /// Waits until no accept is armed any more.
+    /// Waits until the port has stopped accepting connections.
     ///
     /// # Cancel safety
     /// It only waits.
     pub async fn disarmed(&mut self) {
-        // An error means that the listener is already dropped. This also holds in `heard_all`.
+        // An error means that the listener is already dropped. The same applies in `heard_all`.
         drop(self.disarmed.wait_for(|done| *done).await);
     }
 
@@ -204,7 +203,7 @@ impl Drop for Silent {
     }
 }
 
-/// Reports that no accept is armed, when it is dropped.
+/// When it is dropped, reports that the port has stopped accepting connections.
 struct Disarmed(watch::Sender<bool>);
 
 impl Drop for Disarmed {
@@ -213,7 +212,7 @@ impl Drop for Disarmed {
     }
 }
 
-/// A listener with an armed accept.
+/// A listener that accepts connections.
 struct Armed {
     // INVARIANT: dropped first, so that the copy of the listener is closed before `Disarmed` reports it.
     listener: TcpListener,
@@ -365,7 +364,7 @@ mod tests {
         port.serving.await.unwrap().unwrap();
     }
 
-    /// Bytes that tell when their memory is free.
+    /// Bytes that set a flag when they are dropped.
     struct Held(Vec<u8>, Arc<AtomicBool>);
 
     impl AsRef<[u8]> for Held {
@@ -380,7 +379,7 @@ mod tests {
         }
     }
 
-    /// Otherwise its memory would leave the budget while a copy of it waits for the client.
+    /// If the answer were copied, its memory would be returned to the budget while the copy still waits for the client.
     #[tokio::test]
     async fn with_tls_a_large_answer_is_not_copied_whole() {
         const BYTES: usize = LARGE / 4;
@@ -470,7 +469,7 @@ mod tests {
         }
     }
 
-    /// It is given up before an idle connection would be closed.
+    /// An unread answer is dropped before the idle timeout of the connection.
     #[tokio::test(start_paused = true)]
     async fn an_answer_that_nobody_fetches_is_given_up() {
         let mut client = TcpStream::connect(port(4)).await.unwrap();
@@ -496,7 +495,7 @@ mod tests {
         assert!(fetched < LARGE, "{fetched}");
     }
 
-    /// When all clients come back at once, each keeps its connection until it has its answer.
+    /// When all clients reconnect at once, each keeps its connection until it has its answer.
     #[tokio::test(start_paused = true)]
     async fn a_new_connection_waits_where_every_answer_ends() {
         let addr = port_with(1, Timeouts { answer: Some(Duration::from_secs(60)), ..Timeouts::default() });

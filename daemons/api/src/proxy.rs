@@ -2,8 +2,8 @@
 //!
 //! [`Proxy`] sends the requests. [`Inlet`] receives them on the serving node, through the socket that its api has for other nodes. A
 //! connection begins with [`PREFACE`] and the number of a [`Port`]. The serving node answers with the preface when it accepts requests for
-//! that port. No request is sent earlier, so without this answer none was carried out. Then the connection is HTTP/1.1, and each request
-//! has the address of its client.
+//! that port. No request is sent before this answer, so if it is missing, no request was carried out. After it, the connection uses HTTP/1.1, and
+//! each request carries the address of its client.
 //!
 //! Deliberately absent: any check of the request's content, except for whether it may be sent twice ([`again`]).
 
@@ -39,7 +39,7 @@ pub enum Port {
     Manager = 2,
     /// The chat demo.
     Demo = 3,
-    /// The port for clients. With TLS, it ends on the copy.
+    /// The port for clients. If it uses TLS, the forwarding node decrypts it.
     Clients = 4,
 }
 

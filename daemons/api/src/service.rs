@@ -82,15 +82,15 @@ pub const SPEC: Spec = Spec { daemon: Daemon::Api, components: &[HTTP, IMPORT, M
 pub async fn run(context: Context, metrics: ApiMetrics) -> Result<(), Failure> {
     let shutdown = context.shutdown_token();
     let parts = Parts::new(&context, metrics)?;
-    // Workers connect as soon as our row exists.
+    // Workers connect as soon as this process appears in the node table.
     let operators = (parts.api.webhooks.clone(), Access(parts.api.sign_in.clone()), parts.alerts.clone(), parts.imports.clone());
     let link_server = serve_links(&context, (parts.incoming.clone(), &parts.inlet), parts.inside.clone(), operators);
     let mut running = Running::default();
-    // Start it before the cluster is available: messages wait for the hook, which does not need the cluster.
+    // Start the hook before the cluster is available, because messages wait for it, and it does not need the cluster.
     if let Some(desk) = parts.desk.lock().take() {
         running.notices_tasks.spawn(desk.run(running.notices_stop.clone()));
     }
-    // Cancel-safe: parts that exist when the stop comes are taken down below.
+    // Cancel-safe: parts that were started before the shutdown are stopped below.
     let started = tokio::select! {
         started = start(&context, &parts, &mut running) => started,
         () = shutdown.cancelled() => Ok(()),
@@ -103,7 +103,7 @@ pub async fn run(context: Context, metrics: ApiMetrics) -> Result<(), Failure> {
     started
 }
 
-/// Files that the next node that serves needs: operators, their actions, erasures, an import, charts.
+/// Files that another node needs when it takes over: operators, their actions, erasures, an import, charts.
 pub(crate) fn kept(context: &Context) -> Kept {
     let (folder, node) = (context.config().data_path().join("api"), context.config().cluster.node_id);
     Kept { daemon: Daemon::Api, folder, node, growing: &["ledger", "ledger.1", "import/prints"], charts: "past", exactly: false }
@@ -125,7 +125,7 @@ struct Parts {
     clients: Option<Router>,
     /// The business API for other processes of the node.
     inside: Inside,
-    /// All ports, for clients of nodes that keep copies.
+    /// Receives requests for all ports that other nodes forward.
     inlet: Inlet,
     /// Imports of data from an old server.
     imports: Imports,
@@ -137,10 +137,10 @@ struct Parts {
     pulls: Mutex<Option<pull::PullWorker>>,
     /// Queues of notices for the backend. Taken when they are started.
     queues: Mutex<Queues>,
-    /// Listeners that are served from the admission on.
+    /// Listeners that are served once the node admits traffic.
     public: Vec<Public>,
     manager: Option<TcpListener>,
-    /// Ends links and ids. Cancelled last.
+    /// Stops the links, the lease of message ids, and other background tasks. Cancelled last.
     edges: CancellationToken,
     tasks: TaskTracker,
 }
@@ -452,11 +452,11 @@ async fn disarm(running: &mut Running) {
     }
 }
 
-/// Drains the process, in the order of the module's head.
+/// Drains the process, in the order that the module's documentation gives.
 async fn stop(parts: &Parts, mut running: Running) {
     disarm(&mut running).await;
     parts.imports.finish().await;
-    // Every accepted client gets an answer. Only after that may requests be refused.
+    // Every accepted client gets an answer. So wait for their first bytes before new requests are refused.
     for port in &mut running.ports {
         port.ending.heard_all().await;
     }

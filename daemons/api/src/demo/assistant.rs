@@ -1,5 +1,5 @@
-//! The demo's assistant answers with a stream message. Its text grows by one event per word, like the answer of a language model. It explains what
-//! happened to the question.
+//! The demo's assistant answers with a stream message. Its text grows by one event per word, like the answer of a language model. The text explains
+//! how the server has handled the question.
 
 use std::time::Duration;
 
@@ -74,7 +74,7 @@ async fn write(demo: &Demo, event: MessageEvent, text: &str) {
     }
 }
 
-/// Splits a text into words with the spaces behind them. Chinese has no spaces, so its words are separated by `|`.
+/// Splits a text into words with their trailing spaces. Chinese has no spaces, so its words are separated by `|`.
 fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split('|').flat_map(|part| part.split_inclusive(' '))
 }

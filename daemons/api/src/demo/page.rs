@@ -59,10 +59,11 @@ texts! {
     conversations = "Conversations", "会话";
     write_a_message = "Write a message", "写消息";
     send = "Send", "发送";
-    full = "So many people tried this demo that it takes no more for now. Come back later.", "试用人数已达上限，请稍后再来。";
-    full_of_visitor = "You have opened this demo so often today that it begins no further one. The tabs that are open go on.", "你今天打开演示的次数已达上限，无法再新建。已打开的标签页可继续使用。";
+    full = "The demo has reached its limit of visitors for now. Please come back later.", "试用人数已达上限，请稍后再来。";
+    full_of_visitor = "You have reached today's limit of demo sessions. The tabs that are already open continue to work.",
+        "你今天打开演示的次数已达上限，无法再新建。已打开的标签页可继续使用。";
     full_disk = "The disk of the server is nearly full, so the demo cannot begin. Free some space, then load the page again.", "服务器磁盘空间不足，演示无法开始。请释放空间后重新加载页面。";
-    no_start = "The demo could not begin: the log of the api says why. Load the page again then.", "演示未能开始：原因见 api 日志。处理后请重新加载页面。";
+    no_start = "The demo could not start: see the log of the api. Fix the cause, then reload the page.", "演示未能开始：原因见 api 日志。处理后请重新加载页面。";
     waits_for_parts = "is stopped. The demo begins by itself when it runs again.", "已停止。恢复运行后，演示会自动开始。";
     needs_script = "Both people are programs in this page: switch JavaScript on to meet them.", "两个人都是本页中的程序：请启用 JavaScript。";
 }
@@ -110,7 +111,7 @@ pub(super) async fn show(State(demo): State<Demo>, request: Request<axum::body::
         (true, Some((_, port)), Some(host)) if !look.secure => format!("http://{host}:{port}/web/"),
         _ => String::new(),
     };
-    // Addresses cannot contain characters that have a meaning in the policy.
+    // Leave out an address with characters that have a meaning in the content security policy.
     let wss = Some(&*config.wss_addr).filter(|wss| !wss.contains([';', ',', ' '])).unwrap_or_default();
     let policy = format!(
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self' {ws} {wss}; base-uri 'none'; \

@@ -1,4 +1,4 @@
-//! Shows the daemons that a message passes, with live updates of their states, and lets visitors kill workers.
+//! Shows the live states of the daemons that a message passes through (the *parts* of the server), and lets visitors kill workers.
 
 use std::convert::Infallible;
 use std::io;
@@ -22,7 +22,7 @@ use super::socket::{PageSocket, take};
 use super::{Demo, Person};
 use crate::limits::{DEMO_DEAD_MAX_S, DEMO_PARTS_PING, DEMO_RELAY_IDLE};
 
-/// In the order in which a message passes them.
+/// The daemons, in the order in which a message passes through them.
 const PARTS: [Daemon; 5] =
     [Daemon::Gateway, Daemon::Worker(Pool::User), Daemon::Worker(Pool::Channel), Daemon::Cluster, Daemon::Worker(Pool::Push)];
 
@@ -69,7 +69,7 @@ pub(super) fn stopped(table: &Table) -> String {
 
 /// Sends the states now and after each change, over a WebSocket. Plain HTTP would use one of the six connections that a browser has for all its tabs.
 ///
-/// A request that is no WebSocket gets the states once. It comes from a page behind a proxy without WebSockets, or from a page of version 0.1.
+/// A plain HTTP request gets the states once. It comes from a page behind a proxy without WebSockets, or from a page of version 0.1.
 pub(super) async fn watch(State(demo): State<Demo>, _: Person, mut request: Request) -> Response {
     let mut table = demo.api.table.clone();
     let (answer, page) = match take(&mut request) {
@@ -82,7 +82,7 @@ pub(super) async fn watch(State(demo): State<Demo>, _: Person, mut request: Requ
         let _room = room;
         let told = async { tell(page.await?, &mut table).await };
         if let Some(Err(err)) = stop.run_until_cancelled(told).await {
-            tracing::debug!(%err, "a page of the demo no longer hears of the parts");
+            tracing::debug!(%err, "the state stream to a demo page ended");
         }
     });
     answer
@@ -128,14 +128,14 @@ pub(super) async fn kill(State(demo): State<Demo>, person: Person) -> Response {
     let seconds = person.asked("seconds").parse::<u64>().unwrap_or(0).min(DEMO_DEAD_MAX_S);
     let killed = async {
         let mut supervisor = demo.control.of(&visitor);
-        // Reset first: if the supervisor hangs, it gets no kill that it would carry out later.
+        // Reset first. If the supervisor hangs, the kill is then never sent, so it cannot happen unexpectedly later.
         supervisor.reset(NamesRequest { names: names.clone() }).await?;
         supervisor.signal(SignalRequest { names, signal: 9, back_after_ms: Some(seconds * 1000) }).await
     };
     match timeout(PAGE_DEADLINE, killed).await {
         Ok(Ok(reply)) if reply.get_ref().code == 0 => StatusCode::NO_CONTENT.into_response(),
         refused => {
-            tracing::warn!(?refused, %worker, "a visitor of the demo could not kill it");
+            tracing::warn!(?refused, %worker, "cannot kill a worker for a visitor of the demo");
             StatusCode::BAD_GATEWAY.into_response()
         }
     }

@@ -1,4 +1,4 @@
-//! Creates the two people, their group and their assistant for a session, and removes them after it.
+//! Creates the two people, their group and their assistant for a session, and removes them when the session expires.
 
 use wk_business::dto::{ChannelCreate, UpdateToken};
 use wk_business::error::ApiError;

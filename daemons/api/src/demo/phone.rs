@@ -1,4 +1,4 @@
-//! QR code with which one of the two people can be opened on a phone. It contains the address of the page and the person's key.
+//! QR code that opens the demo on a phone, as one of its two users. It contains the address of the page and the person's key.
 
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
@@ -20,7 +20,8 @@ pub(super) async fn code(State(demo): State<Demo>, person: Person, request: Requ
     ([(header::CONTENT_TYPE, "image/svg+xml")], picture).into_response()
 }
 
-/// Address of the page, with the key behind the `#`, which browsers never send and logs never contain. `None`: the request has no `Host` header.
+/// Address of the page, with the key in the fragment. Browsers never send the fragment, so it does not appear in logs. `None`: the request has no
+/// `Host` header.
 fn address(headers: &HeaderMap, secure: bool, who: &str, key: &str) -> Option<String> {
     let host = headers.get(header::HOST)?.to_str().ok().filter(|host| !host.is_empty())?;
     Some(format!("{}://{host}/chatdemo/#{who}.{key}", if secure { "https" } else { "http" }))

@@ -1,6 +1,6 @@
 //! `/chatdemo/ws`: relays the page's WebSocket to the gateway, for pages that can reach only the demo's port, for example behind a proxy with TLS.
 //!
-//! The gateway's own port may be closed to strangers, so the relay serves only users of the session: the first message has to log in one of them. The
+//! The gateway's own port may not be public, so the relay serves only users of the session: the first message has to log in one of them. The
 //! gateway accepts no second login on a connection.
 
 use std::io;
@@ -33,7 +33,7 @@ pub(super) async fn open(State(demo): State<Demo>, person: Person, mut request: 
     let gateway = match timeout(DEMO_DIAL_DEADLINE, dial(demo.config.gateway, demo.config.proxied)).await {
         Ok(Ok(gateway)) => gateway,
         failed => {
-            tracing::warn!(err = ?failed.err(), "the gateway takes no connection of the demo");
+            tracing::warn!(err = ?failed.err(), "the demo cannot connect to the gateway");
             return StatusCode::BAD_GATEWAY.into_response();
         }
     };

@@ -60,16 +60,16 @@ pub(super) async fn begin(State(demo): State<Demo>, request: Request) -> Answer 
         Ok(Err(AddError::FullOfVisitor)) => return Ok((StatusCode::TOO_MANY_REQUESTS, "own").into_response()),
         Ok(Err(AddError::Write(err))) if err.kind() == io::ErrorKind::StorageFull => return Ok(no_room()),
         failed => {
-            tracing::warn!(?failed, "a demo session cannot be kept");
+            tracing::warn!(?failed, "cannot save a demo session");
             return Err(ApiError::Unavailable("the data folder cannot be written"));
         }
     }
     let key = demo.key(&session);
     if let Err(err) = make(&*demo.api.node, &session, &key).await {
-        tracing::warn!(%err, "the people of a demo session cannot be made");
+        tracing::warn!(%err, "cannot create the users of a demo session");
         let (sessions, id) = (demo.sessions.clone(), session.clone());
         let ended = tokio::task::spawn_blocking(move || sessions.end(&id)).await;
-        tracing::debug!(?ended, "what was made of it goes with the next old ones");
+        tracing::debug!(?ended, "the incomplete session will be removed with the expired ones");
         return if err == ApiError::text(DISK_FULL) { Ok(no_room()) } else { Err(err) };
     }
     Ok(json(StatusCode::OK, &Begun { session, key }))

@@ -1,7 +1,7 @@
 //! Keeps the demo sessions in a file, so that each is removed in time, even after restarts.
 //!
 //! While this process replaces the previous one, both may write the file. So each change is made under a lock and on the current content of the file.
-//! An unknown session is looked up there.
+//! A session that is not in memory is looked up in the file.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -35,10 +35,10 @@ struct Kept {
 /// Reason why no session was added.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AddError {
-    /// All visitors together have the maximum.
+    /// The limit for all sessions is reached.
     #[error("there are {DEMO_SESSIONS_MAX} sessions")]
     Full,
-    /// This visitor has the maximum.
+    /// The limit for this visitor is reached.
     #[error("the visitor has {DEMO_SESSIONS_OF_VISITOR} sessions")]
     FullOfVisitor,
     /// The file cannot be written.
@@ -71,7 +71,7 @@ impl Sessions {
     fn look(&self) {
         match self.read() {
             Ok(written) => join(&mut self.kept.lock(), written),
-            Err(err) => tracing::warn!(%err, file = %self.file.display(), "users of the chat demo may stay for ever"),
+            Err(err) => tracing::warn!(%err, file = %self.file.display(), "cannot read the demo sessions: their users may stay"),
         }
     }
 
@@ -96,7 +96,7 @@ impl Sessions {
         })
     }
 
-    /// Expires a session at once. No visitor has received it, but some of its users may exist.
+    /// Expires a session whose creation has failed. No visitor has received it, but some of its users may exist.
     ///
     /// # Errors
     /// The file cannot be read or written.
@@ -166,8 +166,8 @@ impl Sessions {
     }
 }
 
-/// Adds the sessions of the file. Sessions that are missing there are kept: if the other process has removed one, it is expired, and is removed
-/// again.
+/// Merges the sessions from the file into `kept`. Sessions that are missing in the file stay in `kept`. If the other process has removed such a
+/// session, it has expired, and this process removes it too.
 fn join(kept: &mut BTreeMap<String, Kept>, written: Vec<(String, i64)>) {
     for (id, made_s) in written {
         kept.entry(id).or_insert(Kept { made_s, of: None, spent: None });

@@ -40,7 +40,7 @@ pub(crate) fn shows_manager_token(headers: &HeaderMap, token: &Secret) -> bool {
 }
 
 /// Answers 401 unless the header `token` is the configured token. Requests with [`FromNode`] pass. Without a configured token all requests pass,
-/// except for those of foreign web pages.
+/// except for those from web pages of other machines.
 pub async fn require_token(State(token): State<Secret>, request: Request, next: Next) -> Response {
     let from_node = request.extensions().get::<FromNode>().is_some();
     if token.is_empty() && !from_node && !is_probe(request.uri().path()) && is_foreign_page(&request) {

@@ -1,4 +1,4 @@
-//! Detects requests of foreign web pages that reach the API through a browser on this machine.
+//! Detects requests from *foreign* web pages: pages of other machines that reach the API through a browser on this machine.
 //!
 //! Without a manager token the API trusts this machine. But a browser on it also sends requests for pages from anywhere, and lets them read the
 //! answers. Requests of backends can be told apart: they have no `Origin`.
@@ -12,7 +12,7 @@ use wk_business::client::Peer;
 /// Routes for clients, which may be web pages. Their answers contain no secrets.
 const FOR_CLIENTS: [&str; 2] = ["/route", "/route/batch"];
 
-/// Whether a page that was not opened from this machine sends a request that only this machine may send.
+/// Whether the request comes from a foreign page, and uses a route that such pages may not use.
 pub(crate) fn is_foreign_page(request: &Request) -> bool {
     let peer = request.extensions().get::<ConnectInfo<Peer>>().map(|info| info.0.0.ip());
     !FOR_CLIENTS.contains(&request.uri().path()) && speaks_for_others(peer, request.headers())

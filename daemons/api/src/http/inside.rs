@@ -54,7 +54,7 @@ fn decode(request: pb::Request) -> Result<Request<Body>, Status> {
     for header in request.headers {
         builder = builder.header(header.name, header.value);
     }
-    // The limits of the port count bodies by this header.
+    // The middleware uses this header to limit the memory of bodies.
     builder = builder.header(axum::http::header::CONTENT_LENGTH, request.body.len());
     builder.body(Body::from(request.body)).map_err(|err| with_code(Code::Rejected, err.to_string()))
 }

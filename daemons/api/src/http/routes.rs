@@ -1,4 +1,4 @@
-//! The routes: decode, one domain call, encode. Their middleware is in [`mod@before`].
+//! The HTTP routes. Each decodes its request, makes one call to the business logic, and encodes the answer. Their middleware is in [`mod@before`].
 
 pub mod away;
 pub mod before;
@@ -133,7 +133,7 @@ impl Api {
     }
 }
 
-/// COMPAT: some routes put this text before that of the decoder, others answer only this.
+/// Error text for a malformed body. COMPAT: some routes append the decoder's error to it, others do not.
 const MALFORMED: &str = "数据格式有误！";
 
 /// COMPAT: text for a request that has timed out.

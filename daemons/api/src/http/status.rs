@@ -1,4 +1,4 @@
-//! Tells whether requests are accepted: admission, quiesce, and which components are not ready.
+//! Tracks whether the api accepts requests, and reports which components are not ready.
 
 use serde::Serialize;
 use tokio::sync::watch;
@@ -10,7 +10,7 @@ use wk_types::Daemon;
 /// State of the daemon for new requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
-    /// Not admitted yet: requests are answered with 503.
+    /// The node has not admitted traffic yet: requests are answered with 503.
     Starting,
     /// Requests are accepted.
     Open,
@@ -56,9 +56,9 @@ impl Gate {
 /// Body of `/readyz`.
 #[derive(Debug, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct Readiness {
-    /// `ready`, `starting`, `quiescing`, or `degraded`: a daemon that clients need is away.
+    /// `ready`, `starting`, `quiescing`, or `degraded`. The last one means that a daemon which clients need is unavailable.
     pub status: &'static str,
-    /// What is not ready, when something is not; of a node that is ready, what cannot be done: a disk is nearly full.
+    /// Components that are not ready. A ready node may also have an entry here, if a disk is nearly full.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub blocking: Vec<Blocking>,
 }
@@ -68,7 +68,7 @@ pub struct Readiness {
 pub struct Blocking {
     /// Instance: `worker.user@0`, or `node table`.
     pub component: String,
-    /// Its state, or what it lacks.
+    /// State of the component, or a description of its problem.
     pub state: String,
 }
 
@@ -94,15 +94,15 @@ pub fn readiness(phase: Phase, table: &Table) -> Readiness {
     Readiness { status, blocking }
 }
 
-/// Like [`readiness`], for a node that keeps a copy: its gateway works for the processes of the node that serves. Whether that node accepts clients
-/// itself does not matter here. `takes_clients`: the cluster daemon allows this node to accept clients.
+/// Like [`readiness`], for a node that only keeps a copy. Its gateway uses the workers of the serving node. It does not matter whether the serving
+/// node accepts clients itself. `takes_clients`: the cluster daemon allows this node to accept clients.
 #[must_use]
 pub fn readiness_of_copy(takes_clients: bool, table: &Table) -> Readiness {
     let mut blocking: Vec<Blocking> = Vec::new();
     for daemon in Daemon::ALL.into_iter().filter(|daemon| required(*daemon)) {
         let works_here = matches!(daemon, Daemon::Gateway | Daemon::Cluster);
         let rows = table.everywhere(daemon).filter(|(place, _)| place.is_here() == works_here).map(|(_, row)| row.state);
-        // A process on a node that does not answer is suspect.
+        // The processes of an unresponsive node have the state `Suspect`.
         blocking.extend(missing(daemon, rows, |state| is_gone(state) || (!works_here && state == RowState::Suspect)));
     }
     if blocking.is_empty() && !takes_clients {
@@ -114,7 +114,8 @@ pub fn readiness_of_copy(takes_clients: bool, table: &Table) -> Readiness {
     Readiness { status: if blocking.is_empty() { "ready" } else { "degraded" }, blocking }
 }
 
-/// Returns the daemons that clients need and that are stopped by an operator, or do not restart at once. A daemon that is restarting is not included.
+/// Returns the required daemons that are unavailable: an operator has stopped them, or they will not restart at once. A daemon that is restarting is
+/// not included.
 fn away(table: &Table) -> Vec<Blocking> {
     let needed = Daemon::ALL.into_iter().filter(|daemon| table.admitted && required(*daemon));
     needed.filter_map(|daemon| missing(daemon, table.instances_of(daemon).map(|row| row.state), is_gone)).collect()
@@ -124,7 +125,7 @@ fn is_gone(state: RowState) -> bool {
     matches!(state, RowState::Down | RowState::Exited | RowState::Backoff | RowState::Failed | RowState::Blocked | RowState::Stuck)
 }
 
-/// Returns a daemon if all its processes are gone.
+/// Reports the daemon as blocking if all its processes are gone.
 fn missing(daemon: Daemon, rows: impl Iterator<Item = RowState>, gone: impl Fn(RowState) -> bool) -> Option<Blocking> {
     let mut first = None;
     for state in rows {
@@ -232,7 +233,7 @@ mod tests {
         assert_eq!(
             copy(ready, &[("gateway@0", pb::State::Failed)], true),
             ("ready", String::new()),
-            "clients of the other node are out, ours are not"
+            "only the clients of the other node are affected"
         );
         assert_eq!(copy(pb::State::Failed, &[], true), ("degraded", "gateway".into()));
         assert_eq!(copy(ready, &[("worker.channel@0", pb::State::Failed)], true), ("degraded", "worker.channel".into()));

@@ -1,4 +1,4 @@
-//! A connection with its place and its timeouts.
+//! A connection with its timeouts and its *place*: its slot within the connection limit of the port.
 
 use std::io;
 use std::pin::Pin;
@@ -16,14 +16,14 @@ use super::{Silent, Timeouts};
 use crate::limits::{ANSWER_PAUSE_MAX, CONNECTION_BUSY_MAX, FIRST_BYTES_MAX, HEAD_BYTES_USUAL, HEAD_WITHIN};
 
 /// A socket. Reads fail when the connection is idle for longer than its port allows, when the head of a request takes longer than [`HEAD_WITHIN`], and
-/// when another connection needs its place. Writes fail when the client takes nothing for [`ANSWER_PAUSE_MAX`], and when it takes longer for an answer
-/// than its port allows.
+/// when another connection needs its place. Writes fail when the client reads nothing for [`ANSWER_PAUSE_MAX`], and when the download of an answer
+/// takes longer than the port allows.
 pub(super) struct Conn {
     stream: TcpStream,
-    /// Timer for the end of the silent phase, and after it for the idle timeout.
+    /// Timer that first waits for the first byte ([`FIRST_BYTES_MAX`]), and then for the idle timeout.
     idle: Pin<Box<Sleep>>,
     timeouts: Timeouts,
-    /// Number of the answer that is being written, and the end of its time.
+    /// Number of the answer that is being written, and its deadline.
     answer: Option<(u64, Instant)>,
     /// State of a request whose head is not complete yet.
     head: Option<Head>,
@@ -82,7 +82,7 @@ impl Conn {
         self.poll_end(cx).map(Err)
     }
 
-    /// Returns the end of the time for the answer that is being written. The time begins with its first write.
+    /// Returns the deadline of the answer that is being written. It is counted from the answer's first write.
     fn answer_until(&mut self) -> Option<Instant> {
         let (within, number) = (self.timeouts.answer?, self.taken.place.answer());
         let known = self.answer.filter(|(answer, _)| *answer == number);

@@ -1,4 +1,5 @@
-//! Places of a port for connections. When all are taken, the connections that have been idle for longest are closed for new ones.
+//! Limits the connections of a port. Each connection takes one *place*. When all places are taken, the connections that have been idle for longest
+//! are closed for new ones.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use wk_telemetry::RateLimited;
 
 use crate::limits::LARGE_HEADS_MAX;
 
-/// Fraction of all connections that is closed at once, because a search through all of them for each new connection would cost too much.
+/// When the port is full, one in this many connections is closed at once. Searching all connections for each new one would cost too much.
 const CLOSED_PART: usize = 64;
 
 /// Time after which a new connection without a place looks again for idle ones.
@@ -27,7 +28,7 @@ const CLOSED_EVERY: Duration = Duration::from_millis(100);
 /// close the one before it.
 const FIRST_REQUEST_WITHIN: Duration = Duration::from_secs(1);
 
-/// Strangers only get smaller answers. Unit: bytes.
+/// Size from which an answer counts as large. Answers to unauthenticated clients are always smaller. Unit: bytes.
 const LARGE_ANSWER: u64 = 4 << 10;
 
 static CLOSED: RateLimited = RateLimited::every(Duration::from_secs(10));
@@ -126,7 +127,7 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    /// Sort order for closing: connections of strangers first, and idle ones before busy ones.
+    /// Sort order for closing: unauthenticated connections first, and idle ones before busy ones.
     fn rank(&self) -> (bool, bool, u64) {
         (self.trust.is_given(), self.is_busy(), self.last.load(Ordering::Relaxed))
     }
@@ -151,7 +152,7 @@ impl Place {
         self.is_answered.load(Ordering::Relaxed)
     }
 
-    /// Whether a request is in flight, or the client still receives a large answer. Small answers do not count: a stranger could ask for many and
+    /// Whether a request is in flight, or the client still receives a large answer. Small answers do not count: an attacker could request many and
     /// read none.
     fn is_busy(&self) -> bool {
         self.is_answered() || self.is_large.load(Ordering::Relaxed) && self.is_blocked.load(Ordering::Relaxed)

@@ -1,5 +1,5 @@
-//! Gives the body of an answer to hyper in small parts. For a connection with TLS, hyper copies each part. A large answer in one part would be copied
-//! whole, and would leave the budget of [`wk_business::room`] long before it is sent.
+//! Gives the body of an answer to hyper in small parts. For a connection with TLS, hyper copies each part. If a large answer were one part, it would
+//! be copied whole, and the memory budget of [`wk_business::room`] would not count the copy.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 use axum::body::{Body, Bytes, HttpBody};
 use hyper::body::{Frame, SizeHint};
 
-/// Largest part. hyper takes further ones while it has less than 400 KiB. Unit: bytes.
+/// Maximum size of a part. hyper asks for more parts while it has buffered less than 400 KiB. Unit: bytes.
 const PART_BYTES_MAX: usize = 64 << 10;
 
 /// A body in parts of at most [`PART_BYTES_MAX`].

@@ -2,7 +2,7 @@
 
 use axum::http::Method;
 
-/// Idempotent routes: they only read, or have the same result when repeated. All other POST routes may not be repeated.
+/// Idempotent routes: they only read, or have the same result when repeated. Other POST routes must not be repeated.
 ///
 /// Deliberately absent: events (a repeated one would append its text twice), `/message/syncack` (could acknowledge newer commands),
 /// `/channel/messages/clear` (would delete messages that have arrived since), and actions on the manager's pages (the operator repeats

@@ -1,4 +1,4 @@
-//! Client side of the proxy: passes requests to the node that serves, and repeats them when that node is lost.
+//! Client side of the proxy: forwards requests to the serving node, and retries them when that node fails.
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -106,7 +106,7 @@ impl Proxy {
         Self { requests, waits: true, bodies_kib, ..self.clone() }
     }
 
-    /// Follows changes of the node that serves. Never returns.
+    /// Tracks which node is the serving node. Never returns.
     ///
     /// # Cancel safety
     /// After a cancellation the last node stays in use.
@@ -152,7 +152,7 @@ impl Proxy {
                 _ if asked.body.is_broken() => return ApiError::text(LEFT).into_response(),
                 Lost::NotSent => {}
                 Lost::Unknown if asked.may_repeat() && repeated < PASSED_AGAIN_MAX => {
-                    // The next node has as much time as the first one.
+                    // The timeout starts again for the next node.
                     (until, repeated) = (Instant::now() + patience, repeated + 1);
                     self.metrics.passed_again.inc();
                 }

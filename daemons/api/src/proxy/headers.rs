@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, HeaderValue};
 pub(super) const CLIENT: HeaderName = HeaderName::from_static("wk-client");
 /// Id of the forwarding node, for the manager's pages.
 pub(crate) const NODE: HeaderName = HeaderName::from_static("wk-node");
-/// Client number for a message without one. It stays the same when the request is repeated.
+/// Client number to use if the message has none. It stays the same when the request is repeated.
 pub(super) const NUMBER: HeaderName = HeaderName::from_static("wk-number");
 /// Marks an answer: the request was not carried out, because this process ends.
 pub(super) const NOT_TAKEN: HeaderName = HeaderName::from_static("wk-not-taken");
@@ -32,7 +32,7 @@ pub(super) fn outward(headers: &mut HeaderMap, client: SocketAddr, number: &str)
     let is_chunked = headers.contains_key(TRANSFER_ENCODING);
     let upgrade = end_to_end(headers);
     if is_chunked {
-        // Without it a GET would lose its body.
+        // Without this header, a GET request would lose its body.
         headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
     }
     // The forwarding node itself answers `Expect`, when it reads the body.

@@ -48,7 +48,7 @@ pub struct Number(pub Arc<str>);
 pub struct Inlet {
     routers: watch::Sender<[Option<Router>; Port::ALL.len()]>,
     gate: Gate,
-    /// Permits for connections, by port. So clients and strangers on their port keep no backend out.
+    /// Permits for connections, by port. So traffic on the port for clients cannot block backends.
     permits: Arc<[Semaphore; Port::ALL.len()]>,
     stop: CancellationToken,
     connections: TaskTracker,
@@ -70,7 +70,7 @@ impl Inlet {
         });
     }
 
-    /// Returns the handler for connections on the socket that neighbours use.
+    /// Returns the handler for connections on the link socket, which other daemons and nodes use.
     #[must_use]
     pub fn beside(&self) -> Beside {
         let inlet = self.clone();

@@ -1,4 +1,4 @@
-//! Tracks which api serves, and opens connections to it.
+//! Tracks the api of the serving node, and opens connections to it.
 
 use std::io;
 use std::path::PathBuf;
@@ -30,7 +30,7 @@ pub(super) struct Lead {
 }
 
 impl Lead {
-    /// Returns the api of the serving node, from the node table of another node.
+    /// Finds the api of the serving node in the node table. The api of this node is ignored.
     pub(super) fn in_table(table: &Table) -> Option<(NodeId, &Row)> {
         let rows = table.everywhere(Daemon::Api).filter(|(place, row)| !place.is_here() && row.dialable());
         rows.map(|(place, row)| (place.node(), row)).next()
@@ -48,7 +48,7 @@ impl Lead {
         changes
     }
 
-    /// Returns the host name for the api. The HTTP client finds its idle connections by it.
+    /// Returns the host name for the api. The HTTP client uses it as the key of its connection pool.
     pub(super) fn host(&self, port: Port) -> Option<String> {
         let (incarnation, _) = self.api.as_ref()?;
         Some(format!("{}.{}.{incarnation:x}", port.name(), self.node.0))

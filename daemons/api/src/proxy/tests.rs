@@ -1,4 +1,4 @@
-//! Tests clients, a copy and nodes that serve, with real sockets between them.
+//! Tests the proxy over real sockets: clients send requests to a forwarding node (a *copy*), which sends them to serving nodes.
 
 use std::net::SocketAddr;
 use std::os::unix::net::UnixListener;
@@ -40,7 +40,7 @@ use crate::listen;
 mod lost;
 mod passed;
 
-/// A node that serves. Its socket for neighbours runs in a thread that can be ended.
+/// A node that serves. Its link socket is served by a thread that the test can stop.
 struct Node {
     id: u32,
     folder: TempDir,

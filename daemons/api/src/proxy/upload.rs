@@ -19,7 +19,7 @@ pub(super) struct Kept {
 
 struct State {
     source: Body,
-    /// Received bytes, copied: a slice would keep the whole read buffer in memory. Empty if the body is too large.
+    /// A copy of the received bytes, because a slice would keep the whole read buffer in memory. Empty if the body is too large.
     kept: Vec<u8>,
     /// Permit for the memory of `kept`.
     room: Option<OwnedSemaphorePermit>,

@@ -53,7 +53,7 @@ impl Port {
         Ok(Self { stop, tasks, ending })
     }
 
-    /// Stops accepting. Returns when no accept is armed any more.
+    /// Stops accepting connections. Returns when no further connection can be accepted.
     pub(super) async fn disarm(&mut self) {
         self.stop.cancel();
         self.ending.disarmed().await;

@@ -1,4 +1,4 @@
-//! Requests that come to a node that keeps a copy, before a real process that serves.
+//! Tests a node that only keeps a copy, and forwards requests to a real `wk-api` process.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use wk_testkit::http::Api;
 
 use crate::process::{Node, eventually};
 
-/// The ports of a copy.
+/// The ports of the forwarding node.
 struct Copy {
     tables: watch::Sender<Arc<Table>>,
     http: Api,
@@ -48,7 +48,7 @@ impl Copy {
         Self { tables, http: port(Port::Http), manager: port(Port::Manager) }
     }
 
-    /// This process serves from now on.
+    /// Makes `serves` the serving node.
     fn follow(&self, serves: &Node, node_id: u32) {
         let before = Arc::clone(&self.tables.borrow());
         let cluster = ClusterTable { epoch: before.epoch + 1, nodes: vec![serves.table(node_id)], ..Default::default() };
@@ -82,10 +82,10 @@ async fn a_message_survives_the_node_that_had_it() {
     neighbours.release();
     let (status, answer) = sending.await.unwrap().unwrap();
     assert_eq!(status, 200, "{answer}");
-    // The cluster keeps one of two messages with the same sender, number and text; this one keeps both.
+    // The real cluster stores only one of two messages with the same sender, client number and text. The fake cluster stores both.
     let numbers: Vec<_> =
         copy.http.history("u1", "g1", 2).await.unwrap().into_iter().map(|message| message["client_msg_no"].clone()).collect();
     assert_eq!(numbers, [answer["data"]["client_msg_no"].clone(), answer["data"]["client_msg_no"].clone()]);
     next.terminate();
-    assert_eq!(next.exit_code().await, Some(0), "idle connections of a copy do not hold the end");
+    assert_eq!(next.exit_code().await, Some(0), "idle connections of a copy do not delay the exit");
 }

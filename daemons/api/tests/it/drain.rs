@@ -1,4 +1,4 @@
-//! Nothing that was taken is lost by a stop.
+//! Tests that a stop loses no accepted request.
 
 use std::sync::atomic::Ordering;
 
@@ -37,7 +37,8 @@ async fn a_listener_is_left_to_the_next_generation() {
     assert_eq!(node.http.get("/route").await.unwrap().0, 200);
     node.terminate();
     assert_eq!(node.exit_code().await, Some(0));
-    // Nothing accepts: the request waits in the listener's queue, it is not refused. A connection of its own: one that is open may still answer.
+    // No process accepts connections, so the request waits in the listener's queue, and is not refused. Use a new connection, because an open one
+    // might still get an answer.
     let stranger = Api::new(node.http.address()).unwrap();
     let waiting = tokio::time::timeout(std::time::Duration::from_millis(300), stranger.get("/route")).await;
     assert!(waiting.is_err(), "{waiting:?}");

@@ -1,6 +1,6 @@
-//! The real `wk-api` process between neighbours that this test plays: node table, cluster, owners, a webhook backend.
+//! Tests the real `wk-api` process with fakes of its neighbours: node table, cluster, workers, and a webhook backend.
 
-#![expect(clippy::unwrap_used, reason = "a test ends where something it needs is missing")]
+#![expect(clippy::unwrap_used, reason = "a test may panic when its setup fails")]
 
 mod copy;
 mod drain;

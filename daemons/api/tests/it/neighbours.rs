@@ -1,4 +1,4 @@
-//! Node table, cluster, user worker and channel worker of the test: just enough state to answer, and switches that make them fail.
+//! Fakes of the node table, the cluster, a user worker and a channel worker. They have just enough state to answer, and switches that make them fail.
 
 use std::collections::BTreeMap;
 use std::os::unix::net::UnixListener;
@@ -43,14 +43,14 @@ pub(crate) struct State {
     pub(crate) cursors: Mutex<BTreeMap<(String, u32), u64>>,
     pub(crate) tokens: Mutex<Vec<worker::SetTokenRequest>>,
     pub(crate) changes: Mutex<Vec<cluster::Command>>,
-    /// Calls on owners that are answered FENCED before one goes through.
+    /// Number of calls to workers that fail with FENCED before one succeeds.
     pub(crate) fenced: AtomicU32,
-    /// Items are received and not settled while true.
+    /// While true, the channel worker holds received items without processing them.
     pub(crate) held: AtomicBool,
     held_items: Mutex<Vec<(Peer, Delivery)>>,
-    /// Items are settled as failures while true.
+    /// While true, the channel worker reports every item as failed.
     pub(crate) failing: AtomicBool,
-    /// From the channel worker to the api that was started last.
+    /// Links from the channel worker to the api that was started last.
     answers: Mutex<Option<LinkSet>>,
 }
 
@@ -127,7 +127,7 @@ impl Neighbours {
         serve_on("channel.sock", Routes::new(ChannelAdminServer::new(self.clone())), vec![link.beside()]);
     }
 
-    /// Settles what was held, and everything from now on.
+    /// Processes the items that were held, and stops holding new ones.
     pub(crate) fn release(&self) {
         self.state.held.store(false, Ordering::SeqCst);
         for (peer, item) in std::mem::take(&mut *self.state.held_items.lock()) {
@@ -176,7 +176,7 @@ impl Neighbours {
             Op::Lookup(lookup) => R::Lookup(cluster::LookupReply { answers: lookup.queries.iter().map(|q| self.look(q)).collect() }),
             Op::Read(read) => R::Read(self.read(&read)),
             Op::AllocIds(alloc) => {
-                // Lives of the api have lanes of their own, as in a node.
+                // Each incarnation of the api gets its own range (lane) of ids, as in a real node.
                 let lane = usize::try_from(alloc.owner % 8).unwrap();
                 let [first, end] = [0, 8_000].map(|ms| first_id(unix_ms() + ms, NodeId(1), lane));
                 R::AllocIds(cluster::AllocIdsReply { lease: Some(cluster::IdLease { first, end }) })

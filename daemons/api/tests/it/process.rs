@@ -1,4 +1,4 @@
-//! Starts the binary by the launch contract and asks it over its sockets.
+//! Starts the binary as the supervisor would, and controls it through its sockets.
 
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::net::UnixListener;
@@ -34,7 +34,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Starts neighbours and process; activated, not admitted.
+    /// Starts the fake neighbours and the process. The process is activated, but not yet admitted.
     pub(crate) async fn start(webhook: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let neighbours = Neighbours::start(dir.path());
@@ -47,7 +47,7 @@ impl Node {
         node
     }
 
-    /// Exit code of a process that refuses this target.
+    /// Starts a process with a webhook URL that it should refuse, and returns its exit code.
     pub(crate) async fn refused(webhook: &str) -> Option<i32> {
         let dir = tempfile::tempdir().unwrap();
         let neighbours = Neighbours::start(dir.path());
@@ -63,7 +63,7 @@ impl Node {
         config.webhook.http_addr = webhook.into();
         config.trace.prometheus_api_url = webhook.into();
         config.auth.users = vec![wk_config::Secret::new("ann:pwd:*")];
-        // The port of the demo is a fixed one.
+        // The demo has a fixed port, which parallel tests cannot share.
         config.demo.on = false;
         config.webhook.msg_notify_event_push_interval = Duration::from_millis(20);
         let sealed = memfd_create("config", MemfdFlags::ALLOW_SEALING | MemfdFlags::CLOEXEC).unwrap();
@@ -128,7 +128,7 @@ impl Node {
     }
 
     pub(crate) async fn admit(&mut self) {
-        // The manager port opens with readiness; its listener queues until then.
+        // The manager port is served once the process is ready. Until then, this request waits in the listener's queue.
         assert_eq!(self.manager.get("/readyz").await.unwrap().0, 503);
         self.lifecycle.admit(pb::AdmitRequest {}).await.unwrap();
         assert_eq!(self.manager.get("/readyz").await.unwrap().0, 200);
@@ -147,7 +147,7 @@ impl Node {
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
     }
 
-    /// Exit code, within the patience of tests.
+    /// Waits for the exit code, at most for [`PATIENCE`].
     pub(crate) async fn exit_code(&mut self) -> Option<i32> {
         let started = Instant::now();
         loop {
@@ -159,7 +159,7 @@ impl Node {
         }
     }
 
-    /// Ends this process the hard way and starts the next generation over the same neighbours.
+    /// Kills this process, and starts a new one with the same neighbours.
     pub(crate) async fn kill_and_restart(mut self, webhook: &str) -> Self {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
@@ -178,7 +178,7 @@ impl Drop for Node {
     }
 }
 
-/// Waits until `ready` gives a value, within the patience of tests.
+/// Waits until `ready` returns a value, at most for [`PATIENCE`].
 pub(crate) async fn eventually<T>(mut ready: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {

@@ -1,4 +1,4 @@
-//! A whole process at work.
+//! Tests a running process: requests, webhooks, metrics and restarts.
 
 use std::sync::atomic::Ordering;
 
@@ -43,7 +43,7 @@ async fn requests_reach_owners_log_and_webhook() {
     assert_eq!(node.exit_code().await, Some(0));
 }
 
-/// All tests here run without CA certificates: what needs none works.
+/// All tests here run without CA certificates. Only a webhook with HTTPS needs them.
 #[tokio::test]
 async fn without_certificates_only_a_target_with_https_is_refused() {
     assert_eq!(Node::refused("https://localhost/hook").await, Some(78));

@@ -17,7 +17,7 @@ test('who has opened it too often is told so, and others go on', async (t) => {
   const page = await look(t, { width: 390, also: [node.ws], expects: /429/ });
   await page.setExtraHTTPHeaders({ 'X-Forwarded-For': '203.0.113.7' });
   await page.goto(`http://${node.demo}/chatdemo`);
-  await page.getByText('You have opened this demo so often today').waitFor();
+  await page.getByText('limit of demo sessions').waitFor();
   assert.equal(await page.locator('.client').first().isVisible(), false);
   await page.setExtraHTTPHeaders({ 'X-Forwarded-For': '203.0.113.8' });
   await page.reload();

@@ -1,4 +1,5 @@
-//! Routes of a node that keeps a copy: it answers where its clients connect and how it is, and passes on everything else.
+//! Routes of a node that only keeps a copy of the data. It answers `/route`, probes and `/metrics` itself, and forwards everything else to the
+//! serving node.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -35,7 +36,7 @@ pub struct Away {
     pub proxy: Proxy,
     /// The manager token, for requests that are answered here.
     pub token: Secret,
-    /// Folder with the file that says where clients connect.
+    /// Folder with the file that contains this node's addresses for clients.
     pub runtime_dir: Arc<PathBuf>,
     /// The node table.
     pub table: TableWatch,
@@ -80,22 +81,22 @@ pub fn router(port: Port, mut away: Away) -> Router {
     let measure = middleware::from_fn_with_state(Arc::new(away.metrics.clone()), before::measure);
     let mut all = own.method_not_allowed_fallback(pass).fallback(pass);
     if port == Port::Clients {
-        // Web pages must be able to read all answers, also those of this node while no other one serves.
+        // Web pages must be able to read all answers, including the errors that this node returns while there is no serving node.
         all = all.layer(middleware::from_fn(clients::for_apps));
     }
     all.layer(measure).with_state(away)
 }
 
-/// Routes that tell where clients connect, which every node answers for itself. They need the token, like all routes of the business API.
+/// Routes that return the addresses for clients. Every node answers them itself. They need the token, like all routes of the business API.
 fn ways(token: Secret) -> Router<Away> {
     let ways =
         Router::new().route("/route", get(route)).route("/route/batch", post(route_batch)).layer(DefaultBodyLimit::max(BODY_BYTES_MAX));
     ways.layer(middleware::from_fn_with_state(token, require_token)).layer(middleware::from_fn(before::cors))
 }
 
-/// Answers whether requests can be passed on: with the answer of the node that serves, or with 503 soon.
+/// Checks whether requests can be forwarded. Returns the answer of the serving node, or 503 after a short timeout.
 async fn probe(port: Port, away: Away, request: Request) -> Response {
-    // The node that serves gets the same time again for its answer.
+    // Allow `PASSED_PROBE` for finding the serving node, and the same time for its answer.
     match timeout(PASSED_PROBE * 2, away.proxy.pass(port, request, PASSED_PROBE)).await {
         Ok(answer) if answer.status().is_server_error() => (StatusCode::SERVICE_UNAVAILABLE, answer).into_response(),
         Ok(answer) => answer,
@@ -162,7 +163,7 @@ mod tests {
 
     use super::*;
 
-    /// A port of a node on which clients log in.
+    /// Creates a port of a node that accepts clients.
     fn port(port: Port) -> (tempfile::TempDir, Router) {
         let folder = tempfile::tempdir().unwrap();
         let clients = pb::Addresses { tcp: "10.0.0.1:5100".into(), intranet_tcp: "192.168.0.1:5100".into(), ..pb::Addresses::default() };

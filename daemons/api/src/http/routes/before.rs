@@ -49,9 +49,9 @@ const MOSTLY_SMALL: [&str; 7] = [
 #[derive(Debug, Clone)]
 pub struct Bounds {
     requests: Arc<Semaphore>,
-    /// Time that a request waits for a place.
+    /// Time that a request waits for a permit.
     patience: Duration,
-    /// Bytes received of large bodies whose requests are in flight.
+    /// Bytes received so far for all large bodies of requests in flight.
     bodies: Arc<AtomicUsize>,
 }
 
@@ -62,13 +62,13 @@ impl Default for Bounds {
 }
 
 impl Bounds {
-    /// Limits for clients. Their requests wait for a place, because after an outage all clients come back at once, and their SDKs give up after a few
-    /// attempts.
+    /// Limits for clients. Their requests wait for a permit, because after an outage all clients reconnect at once, and their SDKs give up after a
+    /// few attempts.
     pub(super) fn of_clients() -> Self {
         Self { patience: CLIENT_PATIENCE, ..Self::default() }
     }
 
-    /// Takes a place for a request. `None`: there was none in time.
+    /// Acquires a permit for a request. `None`: no permit became free in time.
     async fn place(&self) -> Option<SemaphorePermit<'_>> {
         match self.requests.try_acquire() {
             Err(_) if !self.patience.is_zero() => timeout(self.patience, self.requests.acquire()).await.ok()?.ok(),
@@ -94,7 +94,7 @@ impl BodyRoom {
         Arc::new(Self { all: Arc::clone(&bounds.bodies), own: AtomicUsize::new(0), is_refused: AtomicBool::new(false) })
     }
 
-    /// Bytes beyond the largest body are not kept, and are not counted.
+    /// Counts received bytes. Bytes beyond [`BODY_BYTES_MAX`] are not kept, so they are not counted.
     fn take(&self, bytes: usize) -> io::Result<()> {
         let bytes = bytes.min(BODY_BYTES_MAX.saturating_sub(self.own.load(Ordering::Relaxed)));
         self.own.fetch_add(bytes, Ordering::Relaxed);
@@ -154,7 +154,7 @@ pub(super) async fn cors(request: Request, next: Next) -> Response {
     response
 }
 
-/// Like [`within_bounds`], for a caller who is already known. Probes always pass.
+/// Like [`within_bounds`], for a caller who is already authenticated. Probes always pass.
 pub(super) async fn admit(api: State<Api>, request: Request, next: Next) -> Response {
     if is_probe(request.uri().path()) {
         return next.run(request).await;
@@ -188,13 +188,13 @@ pub(super) async fn within_bounds(State(api): State<Api>, request: Request, next
     if room.is_some_and(|room| room.is_refused.load(Ordering::Relaxed)) {
         return refuse(Bound::Bodies, "too many large requests");
     }
-    // COMPAT: every internal failure of a business route is a 400. Clients ask again only after a 503.
+    // COMPAT: every internal failure of a business route is a 400. Clients get a 503, because they retry only after this status.
     answered
         .unwrap_or_else(|_| if api.bounds.patience.is_zero() { ApiError::text(LATE) } else { ApiError::Unavailable(LATE) }.into_response())
 }
 
-/// Runs requests that may take long on other threads, so that they do not block the thread with the sockets and links. Their answers say the epoch of
-/// the messages, by which clients notice that a backup was restored.
+/// Runs requests that may take long on other threads, so that they do not block the thread with the sockets and links. Their answers have a header
+/// with the content epoch, by which clients detect that a backup was restored.
 pub(super) async fn beside(State(api): State<Api>, request: Request, next: Next) -> Response {
     let path = request.uri().path();
     if SMALL.contains(&path) || is_probe(path) {
@@ -206,7 +206,7 @@ pub(super) async fn beside(State(api): State<Api>, request: Request, next: Next)
     let mut response = answered.unwrap_or_else(|_| ApiError::Unavailable("server is stopping").into_response());
     let headers = response.headers_mut();
     headers.insert(CONTENT_EPOCH, HeaderValue::from(api.node.content_epoch()));
-    // Pages of other origins may read it.
+    // Let web pages of other origins read this header.
     headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("X-WK-Content-Epoch"));
     response
 }

@@ -27,8 +27,8 @@ pub(super) struct Sent(pub(super) Bytes);
 impl<S: Send + Sync> FromRequest<S> for Sent {
     type Rejection = ApiError;
 
-    /// The body itself has to arrive within the shortest deadline, because a sender that hangs uses memory. Only the work on a large body may take
-    /// longer.
+    /// The body has to arrive within [`REQUEST_DEADLINE`], because a stalled upload holds memory. The extra time for large requests applies only to
+    /// their processing.
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
         let noted = request.extensions().get::<Noted>().cloned();
         let body = timeout(REQUEST_DEADLINE, whole(request, state)).await.unwrap_or_else(|_| Err(ApiError::text(LATE)))?;
@@ -108,7 +108,7 @@ pub(super) async fn read_or_malformed<T: Decode + Send + 'static>(body: &Bytes) 
     })
 }
 
-/// Parses a body. A large one is parsed on another thread, because many requests may share this one.
+/// Parses a body. A large one is parsed on another thread, because many requests may share the current thread.
 pub(super) async fn beside<T: Send + 'static>(body: &Bytes, read: fn(&[u8]) -> T) -> T {
     if body.len() <= BODY_BYTES_BESIDE {
         return read(body);
@@ -119,8 +119,8 @@ pub(super) async fn beside<T: Send + 'static>(body: &Bytes, read: fn(&[u8]) -> T
     tokio::task::spawn_blocking(move || read(&large)).await.unwrap_or_else(|_| read(body))
 }
 
-/// A request to a route that the original does not have, see [`strict`]. Fields of the body are refused in the query, because they would be ignored
-/// there. Other query parameters are ignored, as on all routes with a body: gateways and tracing tools add them.
+/// A strictly decoded request, for routes that the original does not have. See [`strict`]. A query parameter with the name of a body field is
+/// refused, because it would have no effect. Other query parameters are ignored, as on all routes with a body: gateways and tracing tools add them.
 pub(super) struct Strict<T>(pub(super) T);
 
 impl<S: Send + Sync, T: Decode + Fields + Send + 'static> FromRequest<S> for Strict<T> {

@@ -7,7 +7,7 @@ use wk_business::changes;
 use wk_business::dto::{MessageUpdate, MessageUpdates, UpdatedMessage, UpdatedMessages, WithData};
 use wk_business::error::{ApiError, Problem};
 
-/// Gives a stored message another payload. Its id, sequence, time and order stay, and it is not unread again.
+/// Replaces the payload of a stored message. Its id, sequence, time and order do not change, and it does not become unread again.
 #[utoipa::path(post, path = "/message/update", operation_id = "update_message", tag = "message", request_body = MessageUpdate,
     responses((status = 200, body = WithData<UpdatedMessage>), (status = 400, body = Problem), (status = 404, body = Problem),
         (status = 409, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]

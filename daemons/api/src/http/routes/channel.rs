@@ -27,14 +27,14 @@ pub(super) async fn create(State(api): State<Api>, Raw(body): Raw) -> Answer {
     ok(&channels::create(&*api.node, read_prefixed(&body).await?).await?)
 }
 
-/// How far the members of a channel have read, and who is online, page by page.
+/// Lists the read positions and the online status of a channel's members, page by page.
 #[utoipa::path(get, path = "/channel/readers", tag = "channel",
     params(
         ("channel_id" = String, Query, description = "Channel; for type 1 the other user", min_length = 1, example = "group1"),
         ("channel_type" = u8, Query, description = "Type", minimum = 1, example = 2),
         ("login_uid" = Option<String>, Query, description = "One of the two people of a person channel", example = ""),
-        ("after" = Option<String>, Query, description = "The last member of the page before; empty: from the beginning", example = ""),
-        ("limit" = Option<u32>, Query, description = "Members; 100 when it is left out, at most 1,000", example = 100),
+        ("after" = Option<String>, Query, description = "Last member of the previous page; empty: first page", example = ""),
+        ("limit" = Option<u32>, Query, description = "Maximum number of members, at most 1,000; default 100", example = 100),
     ),
     responses((status = 200, body = Readers), (status = 400, body = Problem)))]
 pub(super) async fn readers(State(api): State<Api>, query: Query) -> Answer {
@@ -149,7 +149,7 @@ pub(super) struct ChannelQuery {
     /// Channel.
     #[param(min_length = 1, example = "group1")]
     pub(super) channel_id: String,
-    /// Type; what is not a number is 0.
+    /// Channel type. A value that is not a number counts as 0.
     #[param(minimum = 1, example = 2)]
     pub(super) channel_type: u8,
     /// User who reads.
@@ -177,7 +177,7 @@ pub(super) async fn whitelist(State(api): State<Api>, query: ChannelQuery) -> An
     ok(&channels::read_allowlist(&*api.node, &query.channel_id, query.channel_type).await?)
 }
 
-/// Members, deny list or allow list of a channel: uids.
+/// Lists the uids of a channel's members, deny list or allow list.
 #[utoipa::path(get, path = "/cluster/channels/{channel_id}/{channel_type}/{list}", tag = "cluster",
     params(
         ("channel_id" = String, Path, description = "Channel", example = "group1"),

@@ -1,5 +1,5 @@
-//! Port for clients (`docs/protocol/http.md` §14). Users who authenticate with the token of their login can use some of the routes of backends, for
-//! data that they may see.
+//! Port for clients (`docs/protocol/http.md` §14). Users authenticate with their login token. They can then use some routes of the business API, but
+//! only for data that they may see.
 //!
 //! Each handler decodes the request, replaces the user in it with the authenticated one, checks the channel with [`access::view`], and calls the
 //! function of the business route. So a client cannot send requests in the name of another user.
@@ -54,11 +54,11 @@ struct Checks {
     lists: InFlight,
 }
 
-/// The user who asks.
+/// The authenticated user.
 #[derive(Debug, Clone)]
 struct User(String);
 
-/// Creates the routes. Requests of clients have their own limits, so they cannot keep backends out.
+/// Creates the routes. Requests of clients have their own limits, so they cannot block backends.
 pub fn router(api: &Api, threads: Threads) -> Router {
     let (bounds, turns) = (before::Bounds::of_clients(), Turns::new(api.metrics.conversations_cut.clone()));
     let api = Api::from(Shared { bounds, turns, threads, ..Shared::clone(api) });
@@ -116,7 +116,7 @@ async fn know_user(State((api, checks)): State<(Api, Arc<Checks>)>, mut request:
     if let Err(err) = check_user(&*api.node, &uid, &token, &checks.keys).await {
         return err.into_response();
     }
-    // Count only after the token was checked. Otherwise strangers could use up the requests of a user.
+    // Count only after the token was checked. Otherwise anybody could use up the rate limit of another user.
     let begun = checks.rates.take(&uid).then(|| checks.requests.begin(&uid)).flatten();
     let list = LISTS.contains(&request.uri().path()).then(|| checks.lists.begin(&uid));
     if begun.is_none() || matches!(list, Some(None)) {
@@ -136,7 +136,7 @@ fn credentials(headers: &HeaderMap) -> Option<(String, String)> {
     Some((uid.to_owned(), token.to_owned()))
 }
 
-/// Addresses for clients in the internal network are for backends only.
+/// Returns only the public addresses. Those of the internal network are for backends.
 async fn route(State(api): State<Api>) -> Answer {
     ok(&api.addresses(&Intranet::default()))
 }
@@ -145,7 +145,7 @@ async fn readyz(State(api): State<Api>) -> Response {
     system::ready_in_short(&readiness(api.gate.phase(), &api.table.get()))
 }
 
-/// Number of entries that a client gets. 0: it has not asked for a number.
+/// Limits the requested number of entries to [`CLIENT_PAGE`]. A request for 0 gets this maximum.
 fn at_most(asked: i64) -> i64 {
     if asked == 0 { CLIENT_PAGE.into() } else { asked.min(CLIENT_PAGE.into()) }
 }
@@ -206,7 +206,7 @@ async fn set_unread(State(api): State<Api>, Extension(User(uid)): Extension<User
     read_up_to(&api, &uid, ChannelName { channel_id, channel_type }, unread, read_to_msg_seq).await
 }
 
-/// Moves the read position, and tells all devices of the user.
+/// Moves the read position, and notifies all devices of the user.
 async fn read_up_to(api: &Api, uid: &str, channel: ChannelName, unread: i64, seen: Option<u32>) -> Answer {
     let view = view(&*api.node, uid, &channel.channel_id, channel.channel_type).await?;
     if let Some(unread) = conversations::read_own(&*api.node, uid, &view, unread, seen).await? {
@@ -215,7 +215,8 @@ async fn read_up_to(api: &Api, uid: &str, channel: ChannelName, unread: i64, see
     ok(&Status::OK)
 }
 
-/// Sends a command that SDKs for phones carry out. It is not stored, because a device that is away reads its list when it is back.
+/// Sends the command `unreadClear`, which the mobile SDKs handle. It is not stored, because an offline device reloads its conversations when it
+/// reconnects.
 async fn tell_devices(api: &Api, uid: &str, ChannelName { channel_id, channel_type }: &ChannelName, unread: u32) {
     let param = serde_json::json!({ "channel_id": channel_id, "channel_type": channel_type, "unread": unread });
     let command = serde_json::json!({ "type": COMMAND, "cmd": "unreadClear", "param": param });
@@ -227,7 +228,7 @@ async fn tell_devices(api: &Api, uid: &str, ChannelName { channel_id, channel_ty
         ..MessageSend::default()
     };
     if let Err(err) = sending::send(&*api.node, request).await {
-        tracing::debug!(%err, uid, "devices do not hear what was read");
+        tracing::debug!(%err, uid, "cannot notify the devices of a new read position");
     }
 }
 

@@ -19,18 +19,18 @@ use super::query::{self, Query, number};
 use super::{Answer, Api, Raw, message, ok, read};
 use crate::http::auth::shows_manager_token;
 
-/// Which part of a list.
+/// Selects a page of a list.
 #[derive(Debug, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 #[expect(dead_code, reason = "it describes the query, which is read by name")]
 struct ListQuery {
-    /// Entries; 20 when it is 0, at most 1,000.
+    /// Maximum number of entries, at most 1,000. 0 means 20.
     #[param(example = 20)]
     limit: u32,
     /// 0: all nodes.
     #[param(example = 0)]
     node_id: u64,
-    /// `created_at` of the entry beside the page; 0: the first page.
+    /// `created_at` of the entry at which the previous page ended; 0: the first page.
     #[param(example = 0)]
     offset_created_at: i64,
     /// 1: towards newer entries.
@@ -86,9 +86,9 @@ pub(super) async fn info(State(api): State<Api>) -> Answer {
         ("node_id" = u64, Query, description = "0: this node", example = 0),
         ("log_type" = u8, Query, description = "1: configuration, 2: a slot", example = 2),
         ("slot" = u16, Query, description = "Slot", example = 1),
-        ("next" = u64, Query, description = "`next` of a page: older ones", example = 0),
-        ("pre" = u64, Query, description = "`pre` of a page: newer ones", example = 0),
-        ("limit" = u32, Query, description = "20 when it is 0, at most 1,000", example = 20),
+        ("next" = u64, Query, description = "`next` of a page, to get older entries", example = 0),
+        ("pre" = u64, Query, description = "`pre` of a page, to get newer entries", example = 0),
+        ("limit" = u32, Query, description = "Page size, at most 1,000; 0 means 20", example = 20),
     ),
     responses((status = 200, body = LogPage), (status = 400, body = Problem)))]
 pub(super) async fn log(State(api): State<Api>, query: Query) -> Answer {
@@ -117,7 +117,7 @@ pub(super) async fn node_channels(State(api): State<Api>, Path(id): Path<String>
 
 /// Slots by number.
 #[utoipa::path(get, path = "/cluster/slots", tag = "cluster",
-    params(("ids" = String, Query, description = "Numbers with commas between them", example = "0,1")),
+    params(("ids" = String, Query, description = "Slot numbers, separated by commas", example = "0,1")),
     responses((status = 200, body = Vec<SlotLine>), (status = 400, body = Problem)))]
 pub(super) async fn slots(State(api): State<Api>, query: Query) -> Answer {
     ok(&cluster::slots(api.sources(), query.first("ids")).await?)
@@ -130,7 +130,7 @@ pub(super) async fn all_slots(State(api): State<Api>) -> Answer {
     ok(&cluster::all_slots(api.sources()).await?)
 }
 
-/// Where the log of a slot stands.
+/// State of the log of a slot.
 #[utoipa::path(get, path = "/cluster/slots/{id}/config", tag = "cluster", params(("id" = u16, Path, description = "Slot", example = 1)),
     responses((status = 200, body = SlotState), (status = 400, body = Problem)))]
 pub(super) async fn slot_state(State(api): State<Api>, Path(id): Path<String>) -> Answer {
@@ -152,33 +152,33 @@ pub(super) async fn slot_replica(State(api): State<Api>, Path(id): Path<String>)
     ok(&cluster::slot_replica(api.sources(), &id).await?)
 }
 
-/// Moves a slot to another node. Needs the right to it, and where there is no other node.
+/// Always refused: single slots cannot be moved to another node. Needs the right `slotMigrate`.
 #[utoipa::path(post, path = "/cluster/slots/{id}/migrate", tag = "cluster", params(("id" = u16, Path, description = "Slot", example = 1)),
     request_body = Migrate, responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn migrate_slot(State(api): State<Api>, Path(id): Path<String>, Raw(body): Raw) -> Answer {
     ok(&cluster::migrate_slot(&api.config, &id, &read(&body).await?)?)
 }
 
-/// Elects the leader of a slot anew. Needs the right to it.
+/// Has no effect: the serving node leads all slots. Needs the right `slotElection`.
 #[utoipa::path(post, path = "/cluster/slots/{id}/election", tag = "cluster", params(("id" = u16, Path, description = "Slot", example = 1)),
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn elect(Path(id): Path<String>) -> Answer {
     ok(&cluster::elect(&id)?)
 }
 
-/// Messages of all channels that fit every filter, newest first.
+/// Messages of all channels that match all filters, newest first.
 #[utoipa::path(get, path = "/cluster/messages", tag = "cluster",
     params(
-        ("limit" = u32, Query, description = "20 when it is 0, at most 1,000", example = 20),
+        ("limit" = u32, Query, description = "Page size, at most 1,000; 0 means 20", example = 20),
         ("node_id" = u64, Query, description = "0: all nodes", example = 0),
         ("channel_id" = String, Query, description = "Internal id; empty: all", example = ""),
         ("channel_type" = u8, Query, description = "Type of `channel_id`; 0: any", example = 0),
         ("from_uid" = String, Query, description = "Sender", example = ""),
-        ("client_msg_no" = String, Query, description = "Sender's number", example = ""),
+        ("client_msg_no" = String, Query, description = "Client number", example = ""),
         ("message_id" = i64, Query, description = "Id", example = 0),
         ("payload" = String, Query, description = "Part of the payload, in base64", example = "aGk="),
-        ("offset_message_id" = i64, Query, description = "Id of the message beside the page", example = 0),
-        ("offset_message_seq" = u32, Query, description = "Its sequence", example = 0),
+        ("offset_message_id" = i64, Query, description = "Id of the message at which the previous page ended", example = 0),
+        ("offset_message_seq" = u32, Query, description = "Sequence of that message", example = 0),
         ("pre" = u8, Query, description = "1: towards newer messages", example = 0),
     ),
     responses((status = 200, body = Counted<MessageLine>), (status = 400, body = Problem)))]
@@ -208,7 +208,7 @@ pub(super) async fn list_messages(State(api): State<Api>, query: Query) -> Answe
     ok(&messages::search(api.sources(), wanted, id, beside).await?)
 }
 
-/// As `/message/eventsync`: latest event of each key of a stream message.
+/// Like `/message/eventsync`: returns the latest event of each key of a stream message.
 #[utoipa::path(post, path = "/cluster/message/eventsync", tag = "cluster", request_body = EventSync,
     responses((status = 200, body = WithData<SyncedEvents>), (status = 400, body = Problem)))]
 pub(super) async fn events(api: State<Api>, body: Raw) -> Answer {
@@ -222,8 +222,8 @@ pub(super) async fn events(api: State<Api>, body: Raw) -> Answer {
         ("channel_type" = u8, Query, description = "0: all", example = 0),
         ("ban" = u8, Query, description = "0 or 1; absent: all", example = 0),
         ("disband" = u8, Query, description = "0 or 1; absent: all", example = 0),
-        ("subscriber_count_gte" = u64, Query, description = "Members at least; so `allowlist_…` and `denylist_…`", example = 0),
-        ("subscriber_count_lte" = u64, Query, description = "Members at most; so `allowlist_…` and `denylist_…`", example = 100),
+        ("subscriber_count_gte" = u64, Query, description = "Minimum number of members; also `allowlist_…`, `denylist_…`", example = 0),
+        ("subscriber_count_lte" = u64, Query, description = "Maximum number of members; also `allowlist_…`, `denylist_…`", example = 100),
         ListQuery,
     ),
     responses((status = 200, body = Listed<ChannelLine>), (status = 400, body = Problem)))]
@@ -269,12 +269,12 @@ pub(super) async fn devices(State(api): State<Api>, headers: HeaderMap, query: Q
     ok(&people::devices(api.sources(), query.first("uid"), query.strict_option("device_flag")?, page, is_open).await?)
 }
 
-/// Conversations of a user, or of all who were given a token.
+/// Conversations of a user, or of all users who have a token.
 #[utoipa::path(get, path = "/cluster/conversations", tag = "cluster",
     params(
         ("uid" = String, Query, description = "Empty: all", example = ""),
-        ("limit" = u32, Query, description = "20 when it is 0, at most 1,000", example = 20),
-        ("current_page" = u32, Query, description = "From 1 on", example = 1),
+        ("limit" = u32, Query, description = "Page size, at most 1,000; 0 means 20", example = 20),
+        ("current_page" = u32, Query, description = "Page number, starting at 1", example = 1),
         ("node_id" = u64, Query, description = "0: all nodes", example = 0),
     ),
     responses((status = 200, body = Counted<ConversationLine>), (status = 400, body = Problem)))]
@@ -287,7 +287,7 @@ fn channel((id, kind): (String, String)) -> ChannelKey {
     ChannelKey::new(id, ChannelType(query::channel_type(&kind)))
 }
 
-/// Where a channel lives.
+/// Replica configuration of a channel.
 #[utoipa::path(get, path = "/cluster/channels/{channel_id}/{channel_type}/config", tag = "cluster",
     params(
         ("channel_id" = String, Path, description = "Internal id", example = "group1"),
@@ -320,14 +320,14 @@ pub(super) async fn channel_replica(State(api): State<Api>, Path(name): Path<(St
     ok(&channels::replica(api.sources(), &channel(name)).await?)
 }
 
-/// Where the logs of channels stand.
+/// States of the logs of channels.
 #[utoipa::path(post, path = "/cluster/channel/status", tag = "cluster", request_body = ChannelStates,
     responses((status = 200, body = Vec<ChannelState>), (status = 400, body = Problem)))]
 pub(super) async fn channel_states(State(api): State<Api>, Raw(body): Raw) -> Answer {
     ok(&channels::states(api.sources(), read(&body).await?).await?)
 }
 
-/// Moves a channel to another node. Needs the right to it, and where there is no other node.
+/// Always refused: single channels cannot be moved to another node. Needs the right `clusterchannelMigrate`.
 #[utoipa::path(post, path = "/cluster/channels/{channel_id}/{channel_type}/migrate", tag = "cluster",
     params(
         ("channel_id" = String, Path, description = "Internal id", example = "group1"),
@@ -338,7 +338,7 @@ pub(super) async fn migrate_channel(State(api): State<Api>, Raw(body): Raw) -> A
     ok(&cluster::migrate_channel(&api.config, &read(&body).await?)?)
 }
 
-/// Starts a channel: it always runs. Needs the right to it.
+/// Has no effect: channels are always running. Needs the right `clusterchannelStart`.
 #[utoipa::path(post, path = "/cluster/channels/{channel_id}/{channel_type}/start", tag = "cluster",
     params(
         ("channel_id" = String, Path, description = "Internal id", example = "group1"),
@@ -349,7 +349,7 @@ pub(super) async fn start_channel() -> Answer {
     ok(&cluster::run_channel(true)?)
 }
 
-/// Always refused: a channel cannot be stopped, but banned.
+/// Always refused: a channel cannot be stopped. Ban it instead.
 #[utoipa::path(post, path = "/cluster/channels/{channel_id}/{channel_type}/stop", tag = "cluster",
     params(
         ("channel_id" = String, Path, description = "Internal id", example = "group1"),

@@ -19,13 +19,13 @@ pub(super) struct ConnectionQuery {
     #[param(example = "")]
     uid: String,
     /// `id`, `inMsg`, `outMsg`, `inMsgBytes`, `outMsgBytes`, `inPacket`, `outPacket`, `inPacketBytes`, `outPacketBytes`, `pendingBytes`,
-    /// `uptime`, `idle` or `protoVersion`, each with `Desc` for the reverse.
+    /// `uptime`, `idle` or `protoVersion`. Append `Desc` for descending order.
     #[param(example = "inMsgDesc")]
     sort: String,
-    /// Connections passed over.
+    /// Number of connections to skip.
     #[param(example = 0)]
     offset: u32,
-    /// 20 when it is 0; at most 1,000.
+    /// Maximum number of connections, at most 1,000. 0 means 20.
     #[param(example = 20)]
     limit: u32,
     /// 0: this node.
@@ -66,7 +66,7 @@ pub(super) async fn kick(State(api): State<Api>, Raw(body): Raw) -> Answer {
     ok(&connections::end(&*api.monitor, api.config.node, read(&body).await?, false).await?)
 }
 
-/// Closes a connection without a word.
+/// Closes a connection without notifying the client.
 #[utoipa::path(post, path = "/conn/remove", tag = "monitoring", request_body = ConnectionEnd,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn remove(State(api): State<Api>, Raw(body): Raw) -> Answer {
@@ -77,10 +77,10 @@ pub(super) async fn remove(State(api): State<Api>, Raw(body): Raw) -> Answer {
 #[derive(Debug, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct VariableQuery {
-    /// `conn`: with the connections that sent the most messages.
+    /// `conn`: include the connections that sent the most messages.
     #[param(example = "conn")]
     show: String,
-    /// How many of them; 20 when it is 0.
+    /// Maximum number of these connections. 0 means 20.
     #[param(example = 20)]
     conn_limit: u32,
     /// 0: this node.
@@ -98,7 +98,7 @@ impl<S: Sync> FromRequestParts<S> for VariableQuery {
     }
 }
 
-/// State of the node in numbers.
+/// Statistics of the node.
 #[utoipa::path(get, path = "/varz", tag = "monitoring", params(VariableQuery),
     responses((status = 200, body = Variables), (status = 400, body = Problem)))]
 pub(super) async fn varz(State(api): State<Api>, query: VariableQuery) -> Answer {
@@ -113,7 +113,7 @@ pub(super) async fn varz(State(api): State<Api>, query: VariableQuery) -> Answer
     ok(&found)
 }
 
-/// What is switched on.
+/// Shows which features are enabled.
 #[utoipa::path(get, path = "/varz/setting", tag = "monitoring", responses((status = 200, body = Switches)))]
 pub(super) async fn setting(State(api): State<Api>) -> Answer {
     let shown = &api.config.shown;

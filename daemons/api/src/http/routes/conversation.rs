@@ -17,7 +17,7 @@ pub(super) async fn sync(State(api): State<Api>, Raw(body): Raw) -> Answer {
     ok(&conversations::sync(&*api.node, &api.turns, api.config.conversations_max, read(&body).await?).await?)
 }
 
-/// The same for the channels that are asked for, in their order.
+/// Conversations of a user with the given channels, in the order of the request.
 #[utoipa::path(post, path = "/conversation/syncByChannels", tag = "conversation", request_body = ConversationsOfChannels,
     responses((status = 200, body = Vec<Conversation>), (status = 400, body = Problem)))]
 pub(super) async fn sync_by_channels(State(api): State<Api>, Raw(body): Raw) -> Answer {
@@ -40,14 +40,14 @@ pub(super) async fn channels(State(api): State<Api>, Raw(body): Raw) -> Answer {
     ok(&conversations::channels(&*api.node, &api.turns, api.config.conversations_max, &request.uid).await?)
 }
 
-/// Everything in a conversation is read.
+/// Marks all messages of a conversation as read.
 #[utoipa::path(post, path = "/conversations/clearUnread", tag = "conversation", request_body = ClearUnread,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn clear_unread(State(api): State<Api>, Raw(body): Raw) -> Answer {
     ok(&conversations::clear_unread(&*api.node, read(&body).await?).await?)
 }
 
-/// Sets how many messages are unread; the number can only fall.
+/// Sets how many messages are unread; the number can only be lowered.
 #[utoipa::path(post, path = "/conversations/setUnread", tag = "conversation", request_body = SetUnread,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn set_unread(State(api): State<Api>, Raw(body): Raw) -> Answer {

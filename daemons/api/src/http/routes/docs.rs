@@ -20,9 +20,9 @@ const DESCRIPTION: &str = "/docs/openapi.json";
 #[derive(utoipa::OpenApi)]
 #[openapi(info(
     title = "WuKongIM",
-    description = "HTTP API of the WuKongIM server. Flags are the integers 0 and 1; payloads are standard base64. With a configured \
-                   managerToken every request carries it in the header `token`: *Authorize* adds it. The guide `docs/app.md` builds a chat app in \
-                   twelve steps."
+    description = "HTTP API of the WuKongIM server. Flags are the integers 0 and 1; payloads are standard base64. If a \
+                   managerToken is set, every request needs it in the header `token`: use *Authorize*. The guide `docs/app.md` builds \
+                   a chat app in twelve steps."
 ))]
 struct Document;
 
@@ -38,7 +38,7 @@ pub fn router(document: OpenApi, release: bool) -> Router {
         let forbidden = || async { StatusCode::FORBIDDEN };
         return health.route("/docs", get(forbidden)).route("/docs/", get(forbidden)).route("/docs/{*rest}", get(forbidden));
     }
-    // The text needs less memory than the document.
+    // Keep the document as JSON text, which needs less memory than its parsed form.
     let text = Bytes::from(complete(&document).to_string());
     let description = move || std::future::ready(([(header::CONTENT_TYPE, "application/json")], text.clone()));
     health.route(DESCRIPTION, get(description)).merge(SwaggerUi::new("/docs").config(Config::from(DESCRIPTION)))

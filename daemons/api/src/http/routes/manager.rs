@@ -31,7 +31,7 @@ pub(super) async fn web() -> Response {
     (StatusCode::MOVED_PERMANENTLY, [(header::LOCATION, "/web/"), kind], "<a href=\"/web/\">Moved Permanently</a>.").into_response()
 }
 
-/// Signs an operator of `auth.users` in.
+/// Signs in an operator, and returns a token.
 #[utoipa::path(post, path = "/manager/login", tag = "operators", request_body = Login,
     responses((status = 200, body = LoggedIn), (status = 400, body = Problem)))]
 pub(super) async fn login(

@@ -20,7 +20,7 @@ use super::query::{self, Query};
 use super::{Answer, Api, Raw, ok, read, read_or_malformed};
 use crate::proxy::Number;
 
-/// Sends a message to a channel, or a command to a list of users. 200 also when the channel refuses it.
+/// Sends a message to a channel, or a command to a list of users. The status is 200 even if the channel refuses the message.
 #[utoipa::path(post, path = "/message/send", tag = "message", request_body = MessageSend,
     responses((status = 200, body = Sent), (status = 400, body = Problem)))]
 pub(super) async fn send(State(api): State<Api>, number: Option<Extension<Number>>, Raw(body): Raw) -> Answer {
@@ -44,7 +44,7 @@ pub(super) async fn send_batch(State(api): State<Api>, number: Option<Extension<
     ok(&sending::send_batch(&*api.node, read(&body).await?, &number_of(number)).await?)
 }
 
-/// Returns the client number for messages without one: that of the node which passed the request on, or else a new one.
+/// Returns the client number to use if the request has none. It comes from the node that forwarded the request, or is newly generated.
 fn number_of(passed: Option<Extension<Number>>) -> String {
     passed.map_or_else(sending::fresh_number, |Extension(Number(number))| number.to_string())
 }
@@ -70,7 +70,7 @@ pub(super) async fn sync(State(api): State<Api>, Raw(body): Raw) -> Answer {
     ok(&history::sync(&*api.node, read(&body).await?).await?)
 }
 
-/// Commands that waited for their user, oldest first.
+/// Offline commands of a user, oldest first.
 #[utoipa::path(post, path = "/message/sync", tag = "message", request_body = CommandSync,
     responses((status = 200, body = Vec<MessageResp>), (status = 400, body = Problem)))]
 pub(super) async fn sync_commands(State(api): State<Api>, Raw(body): Raw) -> Answer {
@@ -80,7 +80,7 @@ pub(super) async fn sync_commands(State(api): State<Api>, Raw(body): Raw) -> Ans
     ok(&commands::sync(&*api.node, &api.turns, read(&body).await?).await?)
 }
 
-/// The client has the commands that it was given last.
+/// Acknowledges the commands that the client has received from `/message/sync`.
 #[utoipa::path(post, path = "/message/syncack", tag = "message", request_body = CommandSyncAck,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn acknowledge_commands(State(api): State<Api>, Raw(body): Raw) -> Answer {
@@ -99,7 +99,7 @@ pub(super) async fn max_message_seq(State(api): State<Api>, query: ChannelQuery)
     ok(&MaxSeq { message_seq })
 }
 
-/// Messages of a channel, named by sequence, id or sender's number; those that are not there are left out.
+/// Messages of a channel, selected by sequence, id or client number. Missing messages are left out.
 #[utoipa::path(post, path = "/messages", tag = "message", request_body = FindMessages,
     responses((status = 200, body = SyncedMessages), (status = 400, body = Problem)))]
 pub(super) async fn find_all(State(api): State<Api>, Raw(body): Raw) -> Answer {
@@ -107,7 +107,7 @@ pub(super) async fn find_all(State(api): State<Api>, Raw(body): Raw) -> Answer {
     ok(&messages::find_all(&*api.node, request).await?)
 }
 
-/// One message of a channel, by id or sender's number, or status 404.
+/// One message of a channel, by id or client number. If there is none, the body has the status 404.
 #[utoipa::path(post, path = "/message", tag = "message", request_body = FindMessage,
     responses((status = 200, body = FoundMessage), (status = 400, body = Problem)))]
 pub(super) async fn find_one(State(api): State<Api>, Raw(body): Raw) -> Answer {
@@ -119,13 +119,13 @@ pub(super) async fn find_one(State(api): State<Api>, Raw(body): Raw) -> Answer {
 #[derive(Debug, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct NumberQuery {
-    /// Channel; for type 1 the pair's id as it is stored.
+    /// Channel; for type 1 the internal id, which consists of both uids.
     #[param(min_length = 1, example = "group1")]
     channel_id: String,
-    /// Type.
+    /// Channel type.
     #[param(minimum = 1, example = 2)]
     channel_type: u8,
-    /// Sender's number.
+    /// Client number of the message.
     #[param(min_length = 1, example = "number1")]
     client_msg_no: String,
 }
@@ -143,7 +143,7 @@ impl<S: Sync> FromRequestParts<S> for NumberQuery {
     }
 }
 
-/// The newest message with a sender's number, or status 404.
+/// The newest message with this client number. If there is none, the body has the status 404.
 #[utoipa::path(get, path = "/message/byclientmsgno", tag = "message", params(NumberQuery),
     responses((status = 200, body = FoundMessage), (status = 400, body = Problem)))]
 pub(super) async fn by_number(State(api): State<Api>, query: NumberQuery) -> Answer {
@@ -155,7 +155,7 @@ fn found(message: Option<MessageResp>) -> Answer {
     ok(&message.map_or(FoundMessage::Missing(Status::NOT_FOUND), |message| FoundMessage::Message(Box::new(message))))
 }
 
-/// Last message of a channel, or status 404.
+/// Last message of a channel. If there is none, the body has the status 404.
 #[utoipa::path(get, path = "/channel/last_message", tag = "message", params(ChannelQuery),
     responses((status = 200, body = FoundMessage), (status = 400, body = Problem)))]
 pub(super) async fn last_message(State(api): State<Api>, query: ChannelQuery) -> Answer {

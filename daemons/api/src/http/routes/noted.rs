@@ -1,5 +1,5 @@
-//! Writes changes over the HTTP API to the ledger: those that take something from people, or change the node. Changes of members and messages are too
-//! frequent.
+//! Records changes through the HTTP API in the audit log (the *ledger*): those that restrict users, delete data, or change the node. Changes of
+//! members and sent messages are not recorded, because they are too frequent.
 
 use std::sync::{Arc, OnceLock};
 
@@ -18,7 +18,7 @@ use wk_business::text::without_secrets;
 use super::Api;
 use crate::http::auth::{Caller, FromNode};
 
-/// Routes that are noted, in addition to those that need a right.
+/// Routes that are recorded, in addition to those that need a right.
 const NOTED: [&str; 20] = [
     "/channel/info",
     "/channel/delete",
@@ -47,10 +47,10 @@ const HIDDEN: [&str; 3] = ["token", "payload", "config"];
 const UNANSWERED: &str = "no answer: the connection had ended";
 /// Larger bodies are not read for the ledger. Unit: bytes.
 const BODY_MAX: usize = 64 << 10;
-/// Items of a list that are written to the ledger.
+/// Maximum number of items of a list that are written to the ledger.
 const NAMES_MAX: usize = 20;
 
-/// Holds the body of a request that is noted, once it has arrived.
+/// Holds the body of a request that is recorded, once it has arrived.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Noted(Arc<OnceLock<Bytes>>);
 
@@ -110,7 +110,7 @@ fn is_noted(method: &Method, path: &str) -> bool {
     *method == Method::POST && NOTED.contains(&path) || may_need_a_right && changed(method, path).is_some()
 }
 
-/// Describes the change of a request. Fields that do not fit the sentence are added behind it, without secrets.
+/// Describes the change of a request. Fields that the action does not use are appended as text, except for secrets.
 fn action(path: &str, body: Map<String, Value>) -> Action {
     // The body is too large, or had not arrived.
     if body.is_empty() {
@@ -149,7 +149,7 @@ fn action(path: &str, body: Map<String, Value>) -> Action {
     }
 }
 
-/// Fields of a request. Those with a place in the sentence are removed one by one. Names are compared without regard to capitals.
+/// Fields of a request. Each field is removed when the action uses it. Names are case-insensitive.
 struct Body(Map<String, Value>);
 
 impl Body {

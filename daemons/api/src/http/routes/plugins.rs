@@ -1,4 +1,4 @@
-//! Routes for plugins (`docs/protocol/http.md` §13). Changes need the right to them ([`wk_business::operators::rights`]). COMPAT: on the business
+//! Routes for plugins (`docs/protocol/http.md` §13). Changes need an operator's right ([`wk_business::operators::rights`]). COMPAT: on the business
 //! port the manager token does not give this right.
 
 use axum::body::Bytes;
@@ -29,7 +29,7 @@ pub(super) fn open() -> OpenApiRouter<Api> {
         .route("/plugins/{no}/{*path}", any(ask))
 }
 
-/// Routes that change plugins, for operators with the right to it.
+/// Routes that change plugins, for operators with the necessary rights.
 pub(super) fn managed() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
         .routes(routes!(update))
@@ -67,7 +67,7 @@ async fn list(State(api): State<Api>, query: Query) -> Answer {
     params(
         ("uid" = String, Query, description = "Empty: all users", example = "bot"),
         ("plugin_no" = String, Query, description = "Empty: all plugins", example = ""),
-        ("node_id" = u64, Query, description = "Without effect: users are those of all nodes", example = 0),
+        ("node_id" = u64, Query, description = "Ignored: all nodes have the same bindings", example = 0),
     ),
     responses((status = 200, body = Vec<BoundUser>), (status = 400, body = Problem)))]
 async fn bound(State(api): State<Api>, query: Query) -> Answer {
@@ -92,7 +92,7 @@ async fn add_slash(method: Method, uri: Uri) -> Response {
     (status, [(header::LOCATION, location)]).into_response()
 }
 
-/// Passes a request to a plugin. The first part of the path is its number, the rest is for the plugin.
+/// Passes a request to a plugin. The first part of the path is the plugin's id, the rest is for the plugin.
 async fn ask(
     State(api): State<Api>,
     Path(parts): Path<Vec<(String, String)>>,
@@ -106,9 +106,9 @@ async fn ask(
     proxy::ask(&api.plugins, asked).await
 }
 
-/// Configures a plugin of this node. Needs the right to it, as all changes of plugins.
+/// Configures a plugin of this node. Like all changes of plugins, this needs an operator's right.
 #[utoipa::path(post, path = "/pluginconfig/{no}", operation_id = "configure_plugin", tag = "plugins",
-    params(("no" = String, Path, description = "Number of the plugin", example = "wk.plugin.ai-example")), request_body = PluginConfig,
+    params(("no" = String, Path, description = "Id of the plugin", example = "wk.plugin.ai-example")), request_body = PluginConfig,
     responses((status = 200, body = Configured), (status = 400, body = Problem)))]
 async fn configure(State(api): State<Api>, Path(no): Path<String>, Raw(body): Raw) -> Answer {
     let request: PluginConfig = read(&body).await?;
@@ -119,14 +119,14 @@ async fn configure(State(api): State<Api>, Path(no): Path<String>, Raw(body): Ra
     ok(&plugins::configure(&api.plugins, &no, member(&body, "config")).await?)
 }
 
-/// Lets a plugin answer for a user, as `/user/update_plugin_no`.
+/// Lets a plugin answer for a user, like `/user/update_plugin_no`.
 #[utoipa::path(post, path = "/plugin/bind", operation_id = "bind_plugin", tag = "plugins", request_body = UserPlugin,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 async fn bind(State(api): State<Api>, Raw(body): Raw) -> Answer {
     rebind(&api, &body, true).await
 }
 
-/// A plugin answers for a user no more.
+/// Stops a plugin from answering for a user.
 #[utoipa::path(post, path = "/plugin/unbind", operation_id = "unbind_plugin", tag = "plugins", request_body = UserPlugin,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 async fn unbind(State(api): State<Api>, Raw(body): Raw) -> Answer {
@@ -153,7 +153,7 @@ async fn uninstall(State(api): State<Api>, Raw(body): Raw) -> Answer {
     ok(&plugins::uninstall(&api.plugins, request.plugin_no, request.purge == 1).await?)
 }
 
-/// Installs a plugin from an address.
+/// Installs a plugin from a URL.
 #[utoipa::path(post, path = "/plugin/install", operation_id = "install_plugin", tag = "plugins", request_body = PluginSource,
     responses((status = 200, body = InstalledPlugin), (status = 400, body = Problem)))]
 async fn install(State(api): State<Api>, Raw(body): Raw) -> Answer {
@@ -179,7 +179,7 @@ async fn enable(State(api): State<Api>, Raw(body): Raw) -> Answer {
     ok(&plugins::enable(&api.plugins, request.plugin_no, true).await?)
 }
 
-/// Ends a plugin until it is enabled again.
+/// Stops a plugin until it is enabled again.
 #[utoipa::path(post, path = "/plugin/disable", operation_id = "disable_plugin", tag = "plugins", request_body = NamedPlugin,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 async fn disable(State(api): State<Api>, Raw(body): Raw) -> Answer {
@@ -188,11 +188,11 @@ async fn disable(State(api): State<Api>, Raw(body): Raw) -> Answer {
     ok(&plugins::enable(&api.plugins, request.plugin_no, false).await?)
 }
 
-/// What a plugin has written last, line by line.
+/// The last lines of a plugin's output.
 #[utoipa::path(get, path = "/plugin/log", operation_id = "plugin_log", tag = "plugins",
     params(
-        ("plugin_no" = String, Query, description = "Number of the plugin", min_length = 1, example = "wk.plugin.ai-example"),
-        ("lines" = u32, Query, description = "Lines at most; 0: all", example = 100),
+        ("plugin_no" = String, Query, description = "Id of the plugin", min_length = 1, example = "wk.plugin.ai-example"),
+        ("lines" = u32, Query, description = "Maximum number of lines; 0: all", example = 100),
         ("node_id" = u64, Query, description = "0: this node", example = 0),
     ),
     responses((status = 200, body = Vec<String>), (status = 400, body = Problem)))]

@@ -1,5 +1,5 @@
 //! Reads query parameters like the original: names are case-sensitive, the first of several values counts, and a pair that cannot be decoded is
-//! ignored. A query is refused only if it is not UTF-8, because its names would change.
+//! ignored. A query is refused only if it is not UTF-8, because decoding would corrupt the ids in it.
 
 use axum::extract::FromRequestParts;
 use axum::http::Uri;
@@ -24,7 +24,7 @@ impl<S: Sync> FromRequestParts<S> for Query {
 }
 
 impl Query {
-    /// Reads the query of an address.
+    /// Reads the query of a URL.
     pub(super) fn of(uri: &Uri) -> Result<Self, ApiError> {
         let query = Self::parse(uri.query().unwrap_or_default());
         let broken = query.0.iter().any(|(name, value)| text::is_broken(uri.query().unwrap_or_default(), &[name, value]));
@@ -49,7 +49,7 @@ impl Query {
     /// Refuses parameters that are unknown or given twice. For routes that the original does not have.
     pub(super) fn strict(&self, known: &[&'static str]) -> Result<(), ApiError> {
         let refuse = |what: &dyn std::fmt::Display| Err(ApiError::Refused(format!("{MALFORMED}: {what}").into()));
-        // A session token is allowed in every address.
+        // A session token is allowed in every query.
         let is_other = |name: &&str| !name.is_empty() && *name != "Authorization" && !known.contains(name);
         if let Some(name) = self.names().find(is_other) {
             return refuse(&unknown(name, known.iter().copied()));
@@ -60,8 +60,8 @@ impl Query {
         }
     }
 
-    /// Reads a number, and refuses invalid ones. For new routes, and for filters: an answer without the filter would contain too much. 0: the
-    /// parameter is missing.
+    /// Reads a number, and refuses invalid ones. Use it for routes that the original does not have, and for filters, because ignoring an invalid
+    /// filter would return too much. 0: the parameter is missing.
     pub(super) fn strict_number<T: std::str::FromStr + Default>(&self, name: &str) -> Result<T, ApiError> {
         self.strict_option(name).map(Option::unwrap_or_default)
     }
@@ -104,7 +104,7 @@ pub(super) fn number<T: std::str::FromStr + Default>(text: &str) -> T {
     text.trim().parse().unwrap_or_default()
 }
 
-/// Reads a number of entries in a query. COMPAT: a number that is too large becomes the largest.
+/// Reads a number of entries in a query. COMPAT: a number that is too large becomes `u32::MAX`.
 pub(super) fn count(text: &str) -> u32 {
     u32::try_from(number::<u64>(text)).unwrap_or(u32::MAX)
 }

@@ -9,7 +9,7 @@ use super::body::Strict;
 use super::query::Query;
 use super::{Answer, Api, ok};
 
-/// Deletes messages of a channel, named by sequence, id or sender's number.
+/// Deletes messages of a channel, selected by sequence, id or client number.
 #[utoipa::path(post, path = "/messages/delete", operation_id = "delete_messages", tag = "message", request_body = DeleteMessages,
     responses((status = 200, body = DeletedMessages), (status = 400, body = Problem)))]
 pub(super) async fn delete(State(api): State<Api>, Strict(request): Strict<DeleteMessages>) -> Answer {
@@ -23,14 +23,14 @@ pub(super) async fn clear(State(api): State<Api>, Strict(request): Strict<ClearM
     ok(&retention::clear(&*api.node, request).await?)
 }
 
-/// Limits how many messages of a channel are kept, instead of the configuration.
+/// Sets the retention limits of a channel. They override the configuration.
 #[utoipa::path(post, path = "/channel/retention", tag = "channel", request_body = ChannelRetention,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn set(State(api): State<Api>, Strict(request): Strict<ChannelRetention>) -> Answer {
     ok(&retention::set(&*api.node, request).await?)
 }
 
-/// Limits of a channel: those that were set for it, and those that hold with the configuration.
+/// Retention limits of a channel: its own limits, and the limits in effect, which include the configuration.
 #[utoipa::path(get, path = "/channel/retention", tag = "channel",
     params(
         ("channel_id" = String, Query, description = "Channel; for type 1 the other user", min_length = 1, example = "group1"),

@@ -22,7 +22,7 @@ use crate::limits::{HEALTH_DEADLINE, READY_DEADLINE};
 pub(super) struct Health {
     /// `ok` or `error`.
     status: &'static str,
-    /// Why not.
+    /// Reason of the error.
     #[serde(skip_serializing_if = "Option::is_none")]
     message: Option<&'static str>,
 }
@@ -50,14 +50,14 @@ fn cluster_trouble(code: pb::Code) -> &'static str {
     }
 }
 
-/// Whether this process lives.
+/// Whether this process is alive.
 #[utoipa::path(get, path = "/healthz", tag = "system", responses((status = 200, body = Health)))]
 pub(super) async fn healthz() -> Response {
     json(StatusCode::OK, &Health { status: "ok", message: None })
 }
 
-/// Whether this node takes clients and requests, and what stands in the way. A disk that is nearly full is named, and is none: only storing waits for room.
-/// What another node lacks is not its matter.
+/// Whether this node accepts clients and requests, and which components block it. A nearly full disk is reported, but the node stays ready, because
+/// only writes fail. Problems of other nodes are not reported.
 #[utoipa::path(get, path = "/readyz", tag = "system", responses((status = 200, body = Readiness), (status = 503, body = Readiness)))]
 pub(super) async fn readyz(State(api): State<Api>) -> Response {
     let table = api.table.get();
@@ -74,7 +74,7 @@ pub(super) async fn ready(mut readiness: Readiness, table: &Table) -> Response {
     json(if readiness.status == "ready" { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &readiness)
 }
 
-/// Whether data of an older version were taken over.
+/// State of the migration from an older version. The answer is constant, because this server has no such migration.
 #[utoipa::path(get, path = "/migrate/result", tag = "system", responses((status = 200, body = MigrationState)))]
 pub(super) async fn migrate_result() -> Answer {
     // COMPAT: answer of the original when no migration was configured.
@@ -91,7 +91,7 @@ pub(super) fn ready_in_short(readiness: &Readiness) -> Response {
 #[derive(Debug, Default, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct Intranet {
-    /// 1: addresses inside the own network.
+    /// 1: addresses in the internal network.
     #[param(example = 0)]
     intranet: i64,
 }
@@ -129,7 +129,7 @@ pub(super) async fn route(State(api): State<Api>, query: Intranet) -> Answer {
     ok(&api.addresses(&query))
 }
 
-/// Addresses for a list of users: one element with all of them.
+/// Addresses for a list of users. The answer has a single element, which lists all the users.
 #[utoipa::path(post, path = "/route/batch", tag = "system", params(Intranet), request_body(content = Vec<String>, example = json!(["u1", "u2"])),
     responses((status = 200, body = Vec<BatchAddresses>), (status = 400, body = Problem)))]
 pub(super) async fn route_batch(State(api): State<Api>, query: Intranet, Raw(body): Raw) -> Answer {

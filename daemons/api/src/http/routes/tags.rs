@@ -1,4 +1,4 @@
-//! Receivers of channels (`docs/protocol/http.md` §9).
+//! Routes for tags (`docs/protocol/http.md` §9). A *tag* is the cached list of a channel's receivers.
 
 use axum::extract::State;
 use wk_business::dto::{Status, TagInfo, TagLine, TagRemove};
@@ -13,10 +13,10 @@ fn named(query: &Query) -> Option<wk_types::ChannelKey> {
     tags::named(query.first("tag_key"), query.first("channel_id"), channel_type(query.first("channel_type")))
 }
 
-/// Receivers of a channel, as they are in memory since its last messages.
+/// Cached receivers of a channel. Only channels with recent messages have them.
 #[utoipa::path(get, path = "/tag", tag = "monitoring",
     params(
-        ("tag_key" = String, Query, description = "Key; empty: the channel's", example = ""),
+        ("tag_key" = String, Query, description = "Key of the tag; empty: select by channel", example = ""),
         ("channel_id" = String, Query, description = "Internal id", example = "group1"),
         ("channel_type" = u8, Query, description = "Type", example = 2),
     ),
@@ -25,10 +25,10 @@ pub(super) async fn tag(State(api): State<Api>, query: Query) -> Answer {
     ok(&tags::one(&*api.monitor, api.config.node, named(&query)).await?)
 }
 
-/// Receivers of one channel, or of up to 1,000 that are in memory.
+/// Cached receivers of one channel, or of up to 1,000 channels.
 #[utoipa::path(get, path = "/tags", operation_id = "list_tags", tag = "monitoring",
     params(
-        ("tag_key" = String, Query, description = "Key; empty: the channel's", example = ""),
+        ("tag_key" = String, Query, description = "Key of the tag; empty: select by channel", example = ""),
         ("channel_id" = String, Query, description = "Internal id; empty: any", example = ""),
         ("channel_type" = u8, Query, description = "Type", example = 0),
         ("node_id" = u64, Query, description = "0: all nodes", example = 0),
@@ -43,7 +43,7 @@ pub(super) async fn list(State(api): State<Api>, query: Query) -> Answer {
     ok(&tags::list(&*api.monitor, &api.config, channel).await?)
 }
 
-/// Forgets the receivers of a channel: they are read anew with its next message.
+/// Drops the cached receivers of a channel. They are loaded again for its next message.
 #[utoipa::path(post, path = "/tag/remove", operation_id = "remove_tag", tag = "monitoring", request_body = TagRemove,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn remove(State(api): State<Api>, Raw(body): Raw) -> Answer {

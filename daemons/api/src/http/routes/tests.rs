@@ -63,17 +63,17 @@ struct Fake {
     events: Mutex<Vec<(String, String, String, String)>>,
     ids: AtomicI64,
     fails: AtomicBool,
-    /// The cluster does not answer: messages are given up, and queries fail.
+    /// The cluster does not answer: messages fail, and queries hang.
     is_silent: AtomicBool,
-    /// Time that a message takes.
+    /// Time that sending a message takes.
     takes: Mutex<Duration>,
-    /// Work of the next read of messages before it answers.
+    /// Function that the next read of messages runs before it answers.
     computes: Mutex<Option<Box<dyn FnOnce() + Send>>>,
     /// Edits that were asked for.
     edits: Mutex<Vec<pb::EditRequest>>,
     /// Channel, id, sequence and version of messages whose edit was announced.
     announced: Mutex<Vec<(String, i64, u64, u32)>>,
-    /// Epoch of the messages, by restores.
+    /// Content epoch, which changes when a backup is restored.
     content_epoch: AtomicU64,
     /// Number of reloads of the system accounts that the channel workers were asked for.
     reloads: AtomicI64,
@@ -306,7 +306,7 @@ struct Server {
     router: Router,
 }
 
-/// Tests replace single parts.
+/// Lets tests replace single parts.
 impl DerefMut for Api {
     fn deref_mut(&mut self) -> &mut Shared {
         Arc::make_mut(&mut self.0)

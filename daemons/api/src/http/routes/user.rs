@@ -14,7 +14,7 @@ use super::query::Query;
 use super::{Answer, Api, Raw, ok, read};
 use crate::http::auth::Caller;
 
-/// Registers or refreshes the token of a user's device class. 19 and 24 refuse.
+/// Registers or refreshes the token of a user's device class. The status is 19 for a banned user, and 24 for a disbanded one.
 #[utoipa::path(post, path = "/user/token", tag = "user", request_body = UpdateToken,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn token(State(api): State<Api>, Raw(body): Raw) -> Answer {
@@ -28,7 +28,7 @@ pub(super) async fn device_quit(State(api): State<Api>, Raw(body): Raw) -> Answe
     ok(&users::quit(&*api.node, read(&body).await?).await?)
 }
 
-/// Live connections of users; users without one are absent.
+/// Live connections of users; offline users are left out.
 #[utoipa::path(post, path = "/user/onlinestatus", tag = "user", request_body(content = Vec<String>, example = json!(["u1", "u2"])),
     responses((status = 200, body = Vec<OnlineStatus>), (status = 400, body = Problem)))]
 pub(super) async fn onlinestatus(State(api): State<Api>, Raw(body): Raw) -> Answer {
@@ -82,7 +82,7 @@ pub(super) async fn ban(State(api): State<Api>, caller: Option<Extension<Caller>
     ok(&bars::begin(&*api.node, &*api.monitor, Kind::Ban, request, name(caller.as_ref())).await?)
 }
 
-/// Mutes a user: stays online, but every message is refused until the mute is over.
+/// Mutes a user: the user stays online, but every message is refused until the mute is over.
 #[utoipa::path(post, path = "/user/mute", tag = "user", request_body = BarUser,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn mute(State(api): State<Api>, caller: Option<Extension<Caller>>, Strict(request): Strict<BarUser>) -> Answer {
@@ -103,23 +103,23 @@ pub(super) async fn unmute(State(api): State<Api>, Strict(request): Strict<FreeU
     ok(&bars::end(&*api.node, Kind::Mute, &request.uid).await?)
 }
 
-/// Bans and mutes that hold now, the newest first.
+/// Active bans and mutes, newest first.
 #[utoipa::path(get, path = "/user/bans", tag = "user",
-    params(("from" = i64, Query, description = "`next` of the answer before", example = 0)),
+    params(("from" = i64, Query, description = "`next` of the previous answer", example = 0)),
     responses((status = 200, body = BarredUsers), (status = 400, body = Problem)))]
 pub(super) async fn bans(State(api): State<Api>, query: Query) -> Answer {
     query.strict(&["from"])?;
     ok(&bars::users(&*api.monitor, query.strict_number("from")?).await?)
 }
 
-/// Erases a person: messages, tokens, places in lists, positions. It goes on when the answer says that it is not done.
+/// Erases a person: messages, tokens, entries in lists, read positions. If `done` is false in the answer, the erasure continues in the background.
 #[utoipa::path(post, path = "/user/erase", tag = "user", request_body = EraseUser,
     responses((status = 200, body = Erased), (status = 400, body = Problem)))]
 pub(super) async fn erase(State(api): State<Api>, caller: Option<Extension<Caller>>, Strict(request): Strict<EraseUser>) -> Answer {
     ok(&api.erasures.request(&*api.node, &request.uid, name(caller.as_ref())).await?)
 }
 
-/// What went of a person who was erased: the proof. Without a request `asked` is 0.
+/// Returns the proof of an erasure: what was deleted, and when. `asked` is 0 if no erasure was requested.
 #[utoipa::path(get, path = "/user/erase", tag = "user",
     params(("uid" = String, Query, description = "User", min_length = 1, example = "u9")),
     responses((status = 200, body = Erased), (status = 400, body = Problem)))]

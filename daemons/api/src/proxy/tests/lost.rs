@@ -1,4 +1,4 @@
-//! Nodes that crash, hang, stop and take over.
+//! Tests the proxy when serving nodes crash, hang, stop, or take over.
 
 use wk_business::error::CarriedOut;
 use wk_business::limits::REQUESTS_MAX;
@@ -29,7 +29,7 @@ impl Desk {
     }
 }
 
-/// Sends a request to a node, and then loses that node with `lose`. Returns the client's answer after the next node serves.
+/// Sends a request to a node, and then makes that node fail with `lose`. Returns the client's answer after the next node serves.
 async fn lose(ask: impl AsyncFn(&Copy) -> (u16, String), lose: impl FnOnce(&mut Node)) -> ((u16, String), [Desk; 2]) {
     let desks = [Desk::default(), Desk::default()];
     let mut first = Node::start(1002, desks[0].routes(None));
@@ -70,7 +70,7 @@ async fn no_request_waits_for_ever() {
     assert!((PASSED_PATIENCE..PASSED_PATIENCE * 2).contains(&began.elapsed()), "{:?}", began.elapsed());
 }
 
-/// While no node serves, apps ask again and again.
+/// While there is no serving node, apps keep retrying.
 #[tokio::test(start_paused = true)]
 async fn clients_that_wait_for_a_node_keep_no_backend_out() {
     let (proxy, began) = (Proxy::new(ApiMetrics::new(&Metrics::new())), Instant::now());

@@ -1,4 +1,4 @@
-//! Requests that reach the node that serves.
+//! Tests requests that are forwarded successfully.
 
 use futures_util::Stream;
 use hyper_util::rt::TokioIo;

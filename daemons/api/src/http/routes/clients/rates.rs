@@ -1,4 +1,4 @@
-//! Limits the requests of each user: how many come in a second, with a fixed table of counters, and how many are in flight.
+//! Limits for each user: the rate of requests, and the number of requests in flight. The rate limit uses a table of counters with a fixed size.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -47,7 +47,7 @@ impl Rates {
 /// Requests in flight, by user.
 #[derive(Debug)]
 pub(super) struct InFlight {
-    /// Largest number of one user.
+    /// Maximum number for one user.
     max: usize,
     by_uid: Mutex<HashMap<Box<str>, usize>>,
 }

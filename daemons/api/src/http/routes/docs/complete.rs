@@ -1,4 +1,4 @@
-//! Adds everything to the document that all routes have in common: answers, tokens, and which fields are required.
+//! Completes the OpenAPI document with the parts that all routes share: common answers, authentication, and required fields.
 
 use std::collections::BTreeSet;
 
@@ -12,11 +12,11 @@ use crate::http::auth::is_probe;
 /// Default descriptions of answers, by status.
 const ANSWERS: [(&str, &str); 8] = [
     ("200", "Done"),
-    ("400", "Refused: `msg` says why, in the words of the original, and `hint` the same in English"),
+    ("400", "Refused: `msg` has the reason as the original server words it, and `hint` has it in English"),
     ("401", "The header `token` is missing or wrong"),
-    ("404", "There is no such thing"),
-    ("409", "It has changed since the caller read it: read it again"),
-    ("422", "It is of a kind that cannot be changed, or not yet"),
+    ("404", "Not found"),
+    ("409", "The message has changed since the caller read it: read it again"),
+    ("422", "The message is a command or an unfinished stream, so it cannot be edited"),
     ("500", "The cluster cannot be used"),
     ("503", "Not ready"),
 ];
@@ -75,7 +75,7 @@ fn answers(is_probe: bool, operation: &mut Value) {
     }
 }
 
-/// Whether a field is required. A missing field is 0 or empty (`docs/protocol/http.md` §2.2), so it is required only where that is refused.
+/// Whether a field is required. A missing field is 0 or empty (`docs/protocol/http.md` §2.2), so a field is required only if such a value is refused.
 fn must_be_there(schema: &Value) -> bool {
     ["minimum", "minLength", "minItems"].iter().any(|bound| schema[bound].as_f64().is_some_and(|bound| bound > 0.0))
 }

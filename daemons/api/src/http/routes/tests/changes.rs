@@ -6,7 +6,7 @@ use super::*;
 
 const TIME_MS: i64 = 1_789_300_800_000;
 
-/// All messages were edited once, but for the third, which was removed meanwhile.
+/// Fake edit: every message has version 1, except for the third, which was deleted.
 pub(super) fn edit(request: &pb::EditRequest) -> pb::EditReply {
     let result = match (request.message_seq, request.expected_version) {
         (3, _) => pb::EditResult::Missing,
@@ -16,7 +16,7 @@ pub(super) fn edit(request: &pb::EditRequest) -> pb::EditReply {
     pb::EditReply { result: result.into(), version: 2, time_ms: TIME_MS }
 }
 
-/// One edited message, and one more behind it.
+/// Fake list of edits: it has one message, and reports that more follow.
 pub(super) fn edited(request: &pb::EditedRequest) -> pb::EditedReply {
     if request.limit == 0 {
         return pb::EditedReply { last_ms: TIME_MS + 1, ..pb::EditedReply::default() };
@@ -52,7 +52,7 @@ fn request(changes: serde_json::Value) -> String {
 async fn a_message_gets_another_payload() {
     let server = server(config());
     let answer = format!(r#"{{"status":200,"data":{{"message_id":"101","message_seq":"1","version":"2","updated_at_ms":{TIME_MS}}}}}"#);
-    // Backends may send numbers, and may leave out what is not compared.
+    // Backends may send numbers, and may leave the optional fields empty.
     let numbers = serde_json::json!({"message_id": 101, "expected_version": 1, "expected_content_epoch": 0});
     let pair =
         serde_json::json!({"channel_id": "u2", "channel_type": 1, "login_uid": "u1", "expected_content_epoch": "", "request_id": null});

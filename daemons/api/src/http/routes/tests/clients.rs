@@ -1,4 +1,4 @@
-//! The port for clients: who reads what, for every route and every type of channel.
+//! Tests access control on the port for clients, for every route and every channel type.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -69,7 +69,8 @@ impl Port {
         (status, serde_json::from_str(&answer).unwrap_or_default())
     }
 
-    /// Asks all routes that name a channel, in the name of ann. Returns the `code` of their errors, which is the same for all.
+    /// Calls all routes that name a channel. The caller is `uid`, but the request claims to be from ann. Returns the `code` of their errors, which is
+    /// the same for all.
     async fn refusal(&self, uid: &str, id: &str, kind: u8) -> Option<String> {
         let asked = json!({"channel_id": id, "channel_type": kind, "uid": "ann", "login_uid": "ann", "limit": 5, "message_seqs": [1]});
         let mut found = Vec::new();
@@ -110,7 +111,7 @@ fn request(shown: &str, path: &str, asked: &Value) -> Request {
 async fn a_channel_is_read_by_those_who_get_its_messages() {
     let stranger = Some("not_a_member".to_owned());
     for kind in (2..=12).filter(|kind| *kind != 11) {
-        // One port for all types would refuse so many requests of a user.
+        // Use a new port for each type, so that the user does not reach the rate limit.
         let port = Port::start(&[]).await;
         let (id, visitor) = match kind {
             3 => ("vic|shop", true),
@@ -153,7 +154,7 @@ async fn nothing_in_a_request_names_another_user() {
     let request =
         Request::post("/channel/messagesync?login_uid=ann").header("authorization", format!("basic {}", STANDARD.encode("eve:eve-token")));
     assert_eq!(text(port.send(request.body(Body::from(twice)).unwrap()).await).await.0, 403);
-    // Lists, and commands that wait, are always those of the user.
+    // Conversations and offline commands are always those of the authenticated user.
     let change = |how: pb::How| pb::ConversationChange { how: how.into(), kinds: pb::Kinds::Both.into(), ..Default::default() };
     port.world.change("ann", &room, change(pb::How::Join));
     port.list(pb::List::Subscribers, &room, ("ann", true)).await;
@@ -188,7 +189,7 @@ async fn a_stored_conversation_gives_no_access() {
     }
     port.list(pb::List::Deny, &room, ("eve", true)).await;
     assert_eq!(count("/conversation/sync").await, (200, Some(0)), "denied");
-    assert_eq!(count("/message/sync").await, (200, Some(1)), "who is denied still gets commands");
+    assert_eq!(count("/message/sync").await, (200, Some(1)), "a denied user still gets commands");
 }
 
 #[tokio::test]
@@ -240,7 +241,7 @@ async fn every_request_needs_a_token_that_holds_now() {
     assert_eq!(status("ann:new", "/conversation/sync").await, (403, "banned".to_owned()));
 }
 
-/// A token that was stored for this name before is worth nothing, as at a CONNECT.
+/// A stored user token for the manager's uid is refused, as it is for a CONNECT.
 #[tokio::test]
 async fn the_manager_account_is_no_user_of_the_port() {
     let shown = Shown { manager_uid: "ben".into(), ..Shown::default() };
@@ -302,7 +303,7 @@ async fn a_client_has_limits() {
     assert_eq!(port.ask("eve", "/message/syncack", &json!({"last_message_seq": 1})).await.0, 200, "others may ask");
 }
 
-/// The token is checked first: a server that refuses all requests tells a stranger so, and a user to come again.
+/// The token is checked first. So a stopping server answers 401 to a wrong token, and 503 to a valid one.
 #[tokio::test]
 async fn a_stranger_takes_no_place() {
     let port = Port::of(config()).await;
@@ -311,7 +312,7 @@ async fn a_stranger_takes_no_place() {
     assert_eq!([status("ann:wrong").await, status("ann:ann-token").await], [401, 503]);
 }
 
-/// Otherwise a few users could take all places with bodies that never come, or keep others waiting for their lists.
+/// Without this limit, a few users could take all permits with stalled uploads, or delay the conversation lists of others.
 #[tokio::test(start_paused = true)]
 async fn a_user_has_few_requests_in_flight() {
     let port = Port::start(&[]).await;
@@ -332,7 +333,7 @@ async fn a_user_has_few_requests_in_flight() {
     }
 }
 
-/// Edits that are allowed need a plugin host, so `daemons/tests/e2e/clients.rs` has them.
+/// Successful edits need a plugin host, so they are tested in `daemons/tests/e2e/clients.rs`.
 #[tokio::test]
 async fn a_client_edits_only_where_nothing_judges_messages() {
     let hook = wk_config::BeforeSend { url: "http://127.0.0.1:1".into(), channel_types: vec![1], ..wk_config::BeforeSend::default() };

@@ -19,7 +19,7 @@ pub(super) fn groups() -> pb::StatusReply {
     }
 }
 
-/// Entries 5 to 1 of the third group. Only those below `before`.
+/// Fake log with the entries 5 to 1. Returns only those below `before`.
 pub(super) fn log(request: &pb::LogRequest) -> pb::LogReply {
     let end = if request.before == 0 { 6 } else { request.before };
     let entry = |index| pb::LogEntry { index, term: 1, at_ms: 60_000, name: "rows".into(), text: format!("put u{}", request.group) };
@@ -182,7 +182,7 @@ async fn messages_of_several_answers_are_one_list() {
     assert!(names(&ask(&server, "/cluster/messages?channel_id=none").await, "message_id").is_empty());
 }
 
-/// A rounded id finds the original message, also as the end of a page. An invalid number does not return everything.
+/// A rounded id finds the original message, also when it is the offset of a page. An invalid number is refused, not ignored.
 #[tokio::test]
 async fn messages_are_found_by_what_programs_make_of_their_ids() {
     let (server, _) = watched("");

@@ -106,7 +106,7 @@ pub(super) async fn check(request: Request, next: Next) -> Response {
         assert!(item.is_object(), "{path} is not in the description");
         let responses = &item[&method]["responses"];
         let status = if responses.get(head.status.as_str()).is_some() { head.status.as_str() } else { "default" };
-        // COMPAT: these answers are not in the document: that to an empty request, and the manager port's refusals of strangers.
+        // COMPAT: two answers are not in the document: the answer to an empty `/user/onlinestatus`, and the 401 of the manager port.
         let is_odd = path == "/user/onlinestatus" && answer == json!({"status": 200}) || answer.get("error").is_some();
         let place = format!("/paths {path} {method} responses {status} content application/json");
         // A request with a wrong method has no documented answers.
@@ -149,7 +149,8 @@ fn example(operation: &Value) -> Value {
     content.get("example").or_else(|| schema?.get("example")).cloned().unwrap_or_default()
 }
 
-/// Fields that are required except in one case: another field replaces them, or the schema is shared with a route that does not need them.
+/// Fields that are usually needed, but are not marked as required. Either another field can replace them, or their schema is shared with a route that
+/// does not need them.
 const REQUIRED_MOSTLY: [&str; 6] = [
     "/message/send channel_id",
     "/cluster/logs slot",

@@ -1,4 +1,4 @@
-//! Calls every route of the manager port as an operator who may only look, but not read messages. New routes are included automatically.
+//! Calls every route of the manager port as a read-only operator who may not read the texts of messages. New routes are included automatically.
 
 use super::users_pages::get;
 use super::web::Browser;
@@ -14,7 +14,7 @@ const QUESTIONS: [&str; 1] = ["/cluster/channel/status"];
 /// Requests about the operator's own account, which are always allowed.
 const OWN: [&str; 4] = ["/manager/login", "/web/login", "/web/sign-out", "/web/operators/password"];
 
-/// Addresses of all routes, with names of the fakes in them. They are only available in the router's debug text.
+/// Returns the paths of all routes, with ids of the fake data as parameters. The router exposes its paths only in its `Debug` output.
 fn addresses(router: &Router) -> Vec<String> {
     let text = format!("{router:?}");
     let paths = text.split("RouteId(").filter_map(|rest| rest.split_once("): \"")?.1.split('"').next());
@@ -76,7 +76,7 @@ async fn an_answer_depends_on_who_asks() {
         let (status, answer) = clerk.ask(&Method::GET, address, &session, "").await;
         assert!(!answer.contains(TOKEN) && !answer.contains(TEXT), "{address} {status}: {answer}");
         let (_, answer) = boss.ask(&Method::GET, address, &all, "").await;
-        assert!(!answer.contains(TOKEN), "{address} shows tokens to who has not shown the manager token: {answer}");
+        assert!(!answer.contains(TOKEN), "{address} shows tokens to a caller without the manager token: {answer}");
         texts += usize::from(answer.contains(TEXT));
     }
     assert!(texts > 0, "other operators read messages");

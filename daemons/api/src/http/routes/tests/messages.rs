@@ -2,10 +2,11 @@
 
 use super::*;
 
-/// Other ids of sequences 1 to 3. Converted to a double, the first two are equal. Only the first is exactly a double.
+/// Large alternative ids of the messages 1 to 3. The first two are rounded to the same double. A double represents only the first one exactly.
 pub(super) const LARGE: [i64; 3] = [2_134_882_005_774_475_264, 2_134_882_005_774_475_265, 2_134_882_005_774_476_289];
 
-/// Sequences 1 to 3 of every channel except `none`: ids 101 to 103, client numbers `n1`, `n2`, `n1`. An answer has one message.
+/// Fake lookup. Every channel except `none` has three messages, with the ids 101 to 103 and the client numbers `n1`, `n2`, `n1`. Each answer has at
+/// most one message.
 pub(super) fn find(request: &pb::FindRequest) -> Result<pb::FindReply, NodeError> {
     if !request.ranges.is_empty() {
         let is_asked = |id: &i64| request.ranges.iter().any(|range| (range.first..=range.last).contains(id));

@@ -12,7 +12,7 @@ use super::*;
 pub(super) struct Node {
     asked: Mutex<Vec<gateway::ConnectionsRequest>>,
     kicks: Mutex<Vec<worker::KickRequest>>,
-    /// An older version: the gateways cannot say which users are connected, and the cluster daemon not which rows are the newest.
+    /// Simulates an older release: gateways cannot list their connections, and the cluster daemon cannot sort rows by age.
     pub(super) is_old: AtomicBool,
     /// Channels whose tags were dropped.
     pub(super) dropped: Mutex<Vec<String>>,

@@ -1,4 +1,4 @@
-//! Requests that another node passes on, and may repeat.
+//! Tests requests that another node forwards, and may retry.
 
 use axum::Extension;
 
@@ -23,7 +23,7 @@ async fn a_message_without_a_number_has_that_of_its_request() {
     let sent = server.fake.sent.lock();
     let numbers: Vec<_> = sent.iter().map(|item| ChannelSend::decode(item).unwrap().message.client_msg_no.to_owned()).collect();
     let [first, again] = [&numbers[..5], &numbers[5..]];
-    assert_eq!(first, again, "the cluster takes the second ones for the first");
+    assert_eq!(first, again, "retries have the same numbers, so the cluster detects them");
     assert_eq!(first[..3], [number, "mine", number]);
     assert!(first[3] != first[4] && first[3].len() == number.len(), "both messages to one user are kept");
 }

@@ -6,7 +6,7 @@ use wk_proto::Binding;
 
 use super::*;
 
-/// Users in the list after these commands, in pages of two.
+/// Fake scan: applies the commands, and returns the resulting bindings in pages of two.
 pub(super) fn scan(commands: &[(&'static str, String, Vec<pb::Command>)], request: &pb::ScanRequest) -> pb::ScanReply {
     let mut members = BTreeSet::new();
     for command in commands.iter().flat_map(|(_, _, commands)| commands) {

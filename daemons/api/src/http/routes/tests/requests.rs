@@ -167,7 +167,7 @@ async fn people_read_the_docs_with_the_token_as_password() {
         assert_eq!((ask(path, "me:sec:ret").await, ask(path, ":sec:ret").await), ((200, false), (200, false)), "{path}");
         assert_eq!((ask(path, "me:no").await, ask(path, "sec:ret").await, ask(path, "").await), ((401, true), (401, true), (401, true)));
     }
-    assert_eq!(ask("/route", "me:sec:ret").await, (401, false), "pages of others could use it");
+    assert_eq!(ask("/route", "me:sec:ret").await, (401, false), "other sites could misuse the password");
 }
 
 #[tokio::test]

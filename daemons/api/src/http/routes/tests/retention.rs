@@ -58,7 +58,7 @@ async fn no_message_goes_by_mistake() {
         let (status, text) = server.post(path, &format!(r#"{{"channel_id":"g","channel_type":2,{more}}}"#)).await;
         assert!(status == 400 && text.contains(word), "{path} {more}: {text}");
     }
-    // Fields in the address, or behind the end of the body, would be ignored.
+    // Fields in the query, or after the end of the JSON object, are refused, because they would have no effect.
     let all = r#"{"channel_id":"g","channel_type":2}"#;
     for misplaced in ["before_seq=5", "traceId=7&beforeSeq=5"] {
         let (status, text) = server.post(&format!("/channel/messages/clear?{misplaced}"), all).await;
@@ -71,7 +71,7 @@ async fn no_message_goes_by_mistake() {
     assert_eq!(server.post("/channel/messages/clear", all).await, (200, gone));
 }
 
-/// Gateways and tracing tools add parameters to the address of every request.
+/// Gateways and tracing tools add parameters to the query of every request.
 #[tokio::test]
 async fn an_unknown_parameter_in_the_address_of_a_post_is_ignored() {
     let server = server(config());
@@ -122,7 +122,7 @@ async fn a_channel_gets_limits_shows_them_and_loses_them() {
         let (status, text) = server.get(&format!("/channel/retention?{query}")).await;
         assert!(status == 400 && text.contains(word), "{query}: {text}");
     }
-    // Limits that are too small are raised to the smallest one.
+    // Limits that are too small are raised to the minimum.
     assert_eq!(server.post("/channel/retention", r#"{"channel_id":"s","channel_type":2,"max_age":90,"max_bytes":50}"#).await, ok);
     let row = server.fake.rows.lock().get(&("s".to_owned(), 2)).cloned().unwrap();
     let smallest = pb::RetentionRow { max_age_s: Some(3_600), max_count: None, max_bytes: Some(1_000_000) };

@@ -1,4 +1,4 @@
-//! Tags of channels. The channel worker has one in memory, that of group g.
+//! Tests the routes for tags (cached receivers of channels). The fake channel worker has one tag, for the group `g`.
 
 use super::monitor::watched;
 use super::*;

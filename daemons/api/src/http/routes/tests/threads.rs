@@ -1,4 +1,4 @@
-//! Checks that requests that take long do not block others.
+//! Checks that slow requests do not block others.
 
 use std::sync::mpsc;
 

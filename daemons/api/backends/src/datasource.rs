@@ -32,18 +32,18 @@ enum Failure {
     Large,
     #[error("answer is not what was asked for")]
     Json(#[from] serde_json::Error),
-    #[error("answer to getChannelInfo is not read")]
+    #[error("answer to getChannelInfo is invalid")]
     Info(#[from] info::InfoError),
     #[error("{0}")]
     Change(wk_business::error::ApiError),
-    #[error("its rows are out of reach")]
+    #[error("the stored data of the channel cannot be read or written")]
     Rows(#[from] NodeError),
     #[error("no answer in time")]
     Late,
 }
 
 impl From<reqwest::Error> for Failure {
-    /// Removes the address, which may contain a key.
+    /// Removes the URL from the error, because the URL may contain a secret.
     fn from(err: reqwest::Error) -> Self {
         Self::Http(err.without_url())
     }
@@ -61,7 +61,7 @@ impl Source {
         Ok(Self { client: client(&[url], &Signer::default())?, url: url.to_owned() })
     }
 
-    /// Sends a request of the original's protocol, and reads the answer.
+    /// Sends a request in the datasource protocol of the original server, and reads the answer.
     async fn ask<T: DeserializeOwned>(&self, cmd: &str, data: Value) -> Result<T, Failure> {
         let mut answer = self.client.post(&self.url).json(&json!({"cmd": cmd, "data": data})).send().await?;
         if answer.status() != StatusCode::OK {
@@ -77,7 +77,7 @@ impl Source {
         Ok(serde_json::from_slice(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&body))?)
     }
 
-    /// Reads a list of users. Empty names are dropped, and null counts as an empty list, because Go writes it so.
+    /// Reads a list of users. Empty names are dropped, and null counts as an empty list, because Go encodes an empty list as null.
     async fn uids(&self, cmd: &str, data: Value) -> Result<BTreeSet<String>, Failure> {
         let uids: Option<Vec<String>> = self.ask(cmd, data).await?;
         Ok(named(uids.unwrap_or_default()))
@@ -98,7 +98,7 @@ fn named(uids: Vec<String>) -> BTreeSet<String> {
 pub struct Datasource {
     source: Source,
     node: Arc<dyn Node>,
-    /// 1: the last request failed.
+    /// 1 if the last request failed, otherwise 0.
     away: IntGauge,
 }
 
@@ -124,7 +124,7 @@ impl Datasource {
             self.away.set(refreshed.is_err().into());
             let pause: Duration = match refreshed {
                 Ok(changed) => {
-                    tracing::debug!(changed, "system accounts are those of the datasource");
+                    tracing::debug!(changed, "system accounts were updated from the datasource");
                     DATASOURCE_EVERY
                 }
                 Err(err) => {

@@ -1,7 +1,7 @@
-//! Webhook endpoints for operators, who use `wkctl webhooks`.
+//! Lets operators inspect and manage webhook endpoints with `wkctl webhooks`.
 //!
-//! [`service`] decodes a call and makes one decision. [`letters`] builds the requests for dead letters. The endpoints themselves, with their feeds
-//! and signatures, are behind [`Endpoints`].
+//! [`service`] implements the gRPC calls. [`letters`] builds the requests that resend dead letters (events that were given up). Both reach the
+//! endpoints through the trait [`Endpoints`].
 
 mod letters;
 mod service;
@@ -34,13 +34,13 @@ pub trait Endpoints: Send + Sync + 'static {
     /// Latest requests to an endpoint, newest first.
     fn deliveries(&self, name: &str) -> Vec<pb::Delivery>;
 
-    /// Skips everything that waits for an endpoint.
+    /// Skips all events that wait for an endpoint.
     ///
     /// # Errors
     /// The cursors could not be moved.
     async fn skip(&self, name: &str) -> Result<pb::SkipReply, CallError>;
 
-    /// Sends all messages since `from_ms` once more, while new ones continue. Returns when the replay has started.
+    /// Sends all messages since `from_ms` once more, while new messages are still sent as usual. Returns when the replay has started.
     ///
     /// # Errors
     /// The journal could not be read.

@@ -1,12 +1,12 @@
 //! `hooks.beforeSend`: the backend decides for each message whether it may be sent (`docs/protocol/webhooks.md` §7).
 //!
-//! Channel workers ask. [`Desk`] batches their questions into requests. [`mod@format`] encodes the requests and reads the answers. [`breaker`] is a
-//! circuit breaker, so that a backend that is down does not delay every message.
+//! Channel workers send a *question* for each message. [`Desk`] batches the questions into requests. [`mod@format`] encodes the requests and reads
+//! the answers. [`breaker`] is a circuit breaker, so that a backend that is down does not delay every message.
 //!
 //! Invariants
 //! - Every question is answered before its deadline: by the backend, or by `onTimeout`.
 //! - A worker keeps its question until it has the answer. If the api dies, the worker asks the next process.
-//! - One message that makes the backend fail does not affect the others: a failed request is repeated in halves.
+//! - One message that makes the backend fail does not affect the others: a failed request is split in two, and each half is retried.
 
 mod backend;
 mod breaker;
@@ -98,7 +98,7 @@ impl Hooks {
     }
 }
 
-/// Creates the hook of the configuration, and the task that sends its requests.
+/// Creates the configured hook, and the task that sends its requests.
 ///
 /// # Errors
 /// [`HookError`].
@@ -170,11 +170,11 @@ impl Desk {
             }
         };
         if timeout(HOOK_STOP_GRACE, rest).await.is_err() {
-            tracing::debug!("questions are left to the next life");
+            tracing::debug!("unanswered questions are left to the next api process");
         }
     }
 
-    /// Starts requests for the waiting questions. There is no timer: questions are sent as soon as a request may start, and are batched until then.
+    /// Starts requests for the waiting questions. There is no batching delay: questions collect only while the limit of parallel requests is reached.
     fn send(&mut self) {
         let now = Instant::now();
         while self.queue.front().is_some_and(|question| question.until <= now) {

@@ -1,5 +1,9 @@
-//! Calls to the programs of customers: [`webhook`] follows the journal and sends events, [`hooks`] ask before a message is accepted, [`datasource`]
-//! reads the members of channels. [`endpoints`] lets operators see and change webhooks.
+//! Calls from the server to the customer's backend.
+//!
+//! - [`webhook`] sends events.
+//! - [`hooks`] asks the backend whether a message may be sent.
+//! - [`datasource`] reads system accounts, and the settings and members of channels.
+//! - [`endpoints`] lets operators inspect and manage webhooks.
 
 pub mod datasource;
 pub mod endpoints;

@@ -1,9 +1,9 @@
-//! Bounds of webhooks, hooks and the data source.
+//! Limits of webhooks, hooks and the data source.
 
 use std::time::Duration;
 
-/// When an endpoint has answered this many different requests in a row with 410, it gets no more events until an operator has tested it. A single bad
-/// event causes fewer such answers, because a failed batch is halved until the event is alone.
+/// When an endpoint has answered this many different requests in a row with 410, it gets no more events until an operator has tested it. One bad
+/// event cannot reach this number: halving its batch until the event is alone takes fewer requests.
 pub const WEBHOOK_GONE_AFTER: usize = 20;
 
 /// Interval at which the list of system accounts is read from the datasource. Source: `docs/protocol/webhooks.md` §6.
@@ -15,7 +15,7 @@ pub const DATASOURCE_BYTES_MAX: usize = 8 << 20;
 
 /// Channels whose rows are read from the datasource in parallel.
 pub const PULLS_MAX: usize = 32;
-/// Channels that wait to be read. Requests for further ones are dropped, and the workers repeat them.
+/// Maximum number of channels that wait to be read. Further requests are dropped, and the workers repeat them.
 pub const PULLS_WAITING_MAX: usize = 65_536;
 /// Timeout of all queries to the datasource about one channel, and of the changes that follow. A message waits for them.
 pub const PULL_DEADLINE: Duration = Duration::from_secs(3);
@@ -26,7 +26,7 @@ pub const WEBHOOK_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 pub const WEBHOOK_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a webhook request, including its upload and the work of the backend.
 pub const WEBHOOK_TOTAL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest pause within the body of an answer. Some backends never end theirs.
+/// Longest pause within the body of an answer. Some backends never finish the body.
 pub const WEBHOOK_ANSWER_PAUSE: Duration = Duration::from_secs(10);
 /// Redirects that one request follows.
 pub const WEBHOOK_REDIRECTS_MAX: usize = 10;
@@ -36,26 +36,27 @@ pub const WEBHOOK_IDLE_PER_HOST: usize = 100;
 pub const WEBHOOK_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Parallel webhook requests of all groups together. Source: `docs/protocol/webhooks.md` §1 (connections per host).
 pub const WEBHOOK_POSTS_MAX: usize = 100;
-/// Maximum number of notices of one event that have failed even when sent alone, and are still retried. At this number, all other notices wait.
+/// Maximum number of notices (`msg.offline` or `user.onlinestatus` events) in one queue that are being retried after they failed in a request of
+/// their own. At this limit, all other notices of the queue wait.
 pub const WEBHOOK_IN_DOUBT_MAX: usize = 1_000;
-/// Notices are kept this long for a backend that does not take them. Source: `docs/protocol/webhooks.md` §4.
+/// Notices are kept this long for a backend that does not accept them. Source: `docs/protocol/webhooks.md` §4.
 pub const SPOOL_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// Bytes of waiting notices of one event. Above it the oldest are dropped. Source: `docs/protocol/webhooks.md` §4.
+/// Maximum bytes of stored notices for one endpoint and event type. Above this limit the oldest are dropped. Source: `docs/protocol/webhooks.md` §4.
 pub const SPOOL_BYTES_MAX: u64 = 1 << 30;
 /// Notices in the queue between the links and the webhook tasks.
 pub const NOTICES_WAITING_MAX: usize = 65_536;
-/// Bytes of notices in memory while the cluster stores none. Above it the oldest are dropped.
+/// Maximum bytes of notices in memory while the cluster cannot store them. Above this limit the oldest are dropped.
 pub const SPOOL_HELD_BYTES_MAX: usize = 32 << 20;
-/// Rows of the spool in one read.
+/// Rows per read from the spool, the cluster's storage for notices that have to wait.
 pub const SPOOL_PAGE_ROWS: u32 = 16;
-/// Number of notices in the queue at which no further rows are read from the spool. Notices of a channel stay in the queue while an earlier one of
-/// the channel is retried.
+/// No more rows are read from the spool while the queue has this many notices. The queue can grow because the notices of a channel wait while an
+/// earlier one is retried.
 pub const SPOOL_READ_MAX: usize = 10_000;
-/// Latest requests to each webhook endpoint that are kept for operators.
+/// Number of recent requests to each webhook endpoint that are kept for operators.
 pub const DELIVERIES_KEPT: usize = 50;
-/// Messages in one request to the hook that is asked before a message is sent. Source: `docs/protocol/webhooks.md` §7.
+/// Maximum number of messages in one request to the `beforeSend` hook. Source: `docs/protocol/webhooks.md` §7.
 pub const HOOK_MESSAGES_MAX: usize = 64;
-/// Requests to the hook in flight. Further messages are collected for the next ones.
+/// Requests to the hook in flight. At this limit, further messages are batched for the next requests.
 pub const HOOK_POSTS_MAX: usize = 16;
 /// Messages that wait for a request to the hook. Further ones are treated as if the hook did not answer.
 pub const HOOK_QUESTIONS_MAX: usize = 65_536;
@@ -63,12 +64,12 @@ pub const HOOK_QUESTIONS_MAX: usize = 65_536;
 pub const HOOK_ANSWER_BYTES_MAX: usize = 8 << 20;
 /// Pause before a retry when the hook cannot be reached.
 pub const HOOK_PAUSE: Duration = Duration::from_millis(50);
-/// Time between the timeout of a request to the hook and that of the worker, so that the answer still reaches the worker.
+/// A request to the hook times out this much earlier than the worker that waits for it, so that the result still reaches the worker.
 pub const HOOK_MARGIN: Duration = Duration::from_millis(100);
 /// Time for requests in flight to end when the process stops.
 pub const HOOK_STOP_GRACE: Duration = Duration::from_secs(1);
-/// Size at which a webhook body is closed; a single message may be larger. gRPC servers refuse requests of more than 4 MiB by default, including
-/// everything around the body. Unit: bytes.
+/// Maximum size of a webhook body, unless a single message is larger. It leaves room below the 4 MiB that gRPC servers accept by default for a whole
+/// request. Unit: bytes.
 pub const WEBHOOK_BODY_BYTES_MAX: usize = 7 << 19;
 
 const _: () = assert!(WEBHOOK_ANSWER_PAUSE.as_millis() < WEBHOOK_TOTAL_TIMEOUT.as_millis(), "an answer is a part of its request");

@@ -1,7 +1,7 @@
 //! Finds misspelled names in answers of backends. Other unknown names are ignored, because backends may add fields.
 
-/// True if `given` is `name` with one letter added, missing, wrong or swapped with its neighbour, with other capitals, or with `-` or `_` between its
-/// parts. The first letter must match: `can` is not a misspelled `ban`.
+/// Whether `given` is a misspelling of `name`. One letter may be added, missing, wrong, or swapped with its neighbour. Case, `-` and `_` may also
+/// differ. The first letter must match: `can` is not a misspelled `ban`.
 pub(super) fn is_misspelled(given: &str, name: &str) -> bool {
     let plain = |text: &str| text.chars().filter(|c| !matches!(c, '-' | '_')).flat_map(char::to_lowercase).collect::<String>();
     let (typed, meant) = (plain(given), plain(name));

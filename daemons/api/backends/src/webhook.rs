@@ -1,9 +1,9 @@
-//! Events for backends (`docs/protocol/webhooks.md`).
+//! Sends events to backends (`docs/protocol/webhooks.md`).
 //!
 //! Parts
 //! - An [`endpoint`] is a backend with its client ([`sender`], [`grpc`]), whose requests are signed ([`signature`]).
 //! - `msg.notify` comes from the journal, which [`wk_journal`] follows in commit order. [`notify`] sends its messages.
-//! - `msg.offline` and `user.onlinestatus` come from workers: [`notices`].
+//! - `msg.offline` and `user.onlinestatus` come from workers, and are called [`notices`].
 //! - [`operate`] has the state and the actions for operators. [`super::endpoints`] sends dead letters again.
 //!
 //! Invariants
@@ -43,7 +43,7 @@ use wk_business::metrics::{ApiMetrics, EndpointMetrics};
 
 use crate::limits::WEBHOOK_BODY_BYTES_MAX;
 
-/// Name of the cursors of the endpoint `default`. The names for all other endpoints begin with it.
+/// Name of the journal cursors of the endpoint `default`. It is also the prefix of the cursor names of all other endpoints.
 const CONSUMER: &str = "webhook";
 /// Name of the cursors that keep old messages in the journal, so that they can be replayed.
 const KEPT: &str = "webhook/kept";
@@ -84,7 +84,7 @@ impl std::fmt::Debug for Parts {
 }
 
 impl Parts {
-    /// Terms of a replay. It may send messages that are older than `keep_for` of the endpoint, so a longer age is allowed.
+    /// Delivery settings for a replay. A replay may send messages that are older than `keep_for` of the endpoint, so a longer age is allowed.
     fn terms_again(&self, endpoint: &Endpoint) -> Terms {
         let mut terms = self.terms(endpoint);
         terms.patience.keep_for = self.config.replay_for.saturating_add(KEEP_FOR_MAX);
@@ -126,7 +126,7 @@ impl std::fmt::Debug for Prepared {
     }
 }
 
-/// Registers the endpoints that want messages with the journal of every group, and removes the others.
+/// Registers the endpoints that want messages with the journal of every group, and unregisters the other endpoints.
 ///
 /// # Errors
 /// Cursors could not be loaded or saved. The caller should retry.

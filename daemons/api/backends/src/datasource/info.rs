@@ -12,12 +12,12 @@ pub(super) struct Info {
     pub(super) large: bool,
     pub(super) ban: bool,
     pub(super) disband: bool,
-    /// The answer has data of the channel.
+    /// True if the answer is not empty.
     pub(super) known: bool,
 }
 
 impl Info {
-    /// Whether a flag is set. Only this shows that the backend knows the channel: backends also answer `{"ban": 0}` about unknown ones.
+    /// Whether any flag is set. Only a set flag proves that the backend knows the channel: backends also answer `{"ban": 0}` for unknown channels.
     pub(super) fn is_set(self) -> bool {
         self.large || self.ban || self.disband
     }
@@ -46,18 +46,18 @@ pub(super) enum InfoError {
     Kind(&'static str),
     #[error("{name:?} is {value}, expected 0 or 1")]
     Flag { name: String, value: String },
-    #[error("{given:?} is not read, the name is {name:?}")]
+    #[error("unknown field {given:?}, expected {name:?}")]
     Name { given: String, name: &'static str },
-    #[error("the flags stand below {0:?}, expected them in the object itself")]
+    #[error("the flags are nested in {0:?}, expected them at the top level")]
     Below(String),
-    #[error("{name:?} is {value}: that is a failure and says nothing of the channel")]
+    #[error("{name:?} is {value}: the backend reports an error instead of the channel's flags")]
     Failure { name: String, value: String },
 }
 
 const FLAGS: [&str; 3] = ["large", "ban", "disband"];
 
-/// Reads an answer. A missing flag is 0, and so is every value that can only mean 0. Backends in PHP and Go write an object without members as an
-/// empty list or null.
+/// Reads an answer. A missing flag is 0, and so is every value that can only mean 0. Backends in PHP and Go encode an empty object as an empty list
+/// or null.
 pub(super) fn read(answer: &Value) -> Result<Info, InfoError> {
     let members = match answer {
         Value::Null => return Ok(Info::default()),
@@ -88,8 +88,8 @@ pub(super) fn read(answer: &Value) -> Result<Info, InfoError> {
     Ok(Info { large: large?, ban: ban?, disband: disband?, known: !members.is_empty() })
 }
 
-/// Whether the answer reports a failure, which many backends do with status 200. Small codes are ignored: for some backends 1 is success, and a
-/// channel may have a `status`.
+/// Whether the answer reports a failure, which many backends do with status 200. Codes from 0 to 399 do not count as failures: some backends use 1
+/// for success, and a channel may have its own `status` field.
 fn is_failure(name: &str, value: &Value) -> bool {
     let code = value.as_i64().or_else(|| value.as_str()?.parse().ok());
     match name.to_ascii_lowercase().as_str() {

@@ -1,8 +1,8 @@
 //! Reads the settings and members of channels from the backend (`datasource.pull`), and stores them as if the backend had sent them.
 //!
-//! If a channel is not stored here yet, its messages wait until this is done. Messages of known channels do not wait. Only differences are
-//! written, because adding an existing member again would mark all messages as read for this member. The channel's own row is written last:
-//! once it exists, the lists count as complete.
+//! If a channel is not stored here yet, its messages wait until its data has been read. Messages of known channels do not wait. Only differences are
+//! written, because adding an existing member again would mark all messages as read for this member. The channel's own row is written last: once it
+//! exists, the lists count as complete.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -49,11 +49,11 @@ pub struct Pulls {
 }
 
 impl Pulls {
-    /// Accepts a request. If no backend is configured here, it is answered at once. This happens only for a moment, while worker and api have
-    /// different configurations.
+    /// Accepts a request. If this process has no backend configured, the request is answered at once. This happens only for a moment, while worker
+    /// and api have different configurations.
     pub fn take(&self, peer: &Peer, item: &Delivery) {
         let Ok((asker, pull)) = Asker::of_pull(peer, item) else {
-            tracing::error!(sender = peer.name(), "a question for rows cannot be read");
+            tracing::error!(sender = peer.name(), "a request for channel data cannot be decoded");
             return peer.settle(item.position);
         };
         let Some(line) = &self.line else { return self.back.verdicts.tell_found(&self.back.links, asker, Found::Rows) };
@@ -72,7 +72,7 @@ pub struct PullWorker {
     last: LastAnswer,
 }
 
-/// Creates the parts for the configured backend. `last` gets the result of each request.
+/// Creates the receiver of requests and, if `datasource.pull` is set, the task that answers them. `last` gets the result of each request.
 ///
 /// # Errors
 /// [`SenderError::Client`].
@@ -127,7 +127,7 @@ impl Rows {
         tell(asker, found.inspect_err(|failure| complain(failure, &id, kind)).unwrap_or(Found::Failed));
     }
 
-    /// Reads the backend's rows and stores the differences.
+    /// Reads the channel's data from the backend and stores the differences.
     async fn refresh(&self, target: Target<'_>) -> Result<Found, Failure> {
         let done = timeout(PULL_DEADLINE, self.compare(target)).await.unwrap_or(Err(Failure::Late));
         match &done {
@@ -281,7 +281,7 @@ mod tests {
         assert_eq!((open.disband, open.large), (false, false), "it knows the channel");
         assert_eq!((open.ban, &open.banned), (true, &closed.banned), "the ban of an operator stays");
 
-        // A backend that is only asked for the flags ends its own bans, but not those of operators.
+        // A backend that is only asked for the flags lifts its own bans, but not those of operators.
         let rows = Rows { kinds: vec![Kind::ChannelInfo], ..rows };
         *answers.lock() = json!({"getChannelInfo": unset});
         for (row, is_banned) in [(closed.clone(), true), (wk_proto::cluster::v1::ChannelInfoRow { banned: None, ..closed }, false)] {

@@ -42,7 +42,7 @@ impl Sender for Again<'_> {
     }
 }
 
-/// Builds the body for a message. The second value tells whether it is about an agent channel. `None`: the message has been deleted.
+/// Builds the body for a message. Also returns true if the message is in an agent channel. `None`: the message has been deleted.
 async fn message(letters: &dyn Letters, place: &cluster::Position) -> Result<Option<(Bytes, bool)>, CallError> {
     let found = letters.find(cluster::FindRequest { channel: place.channel.clone(), seqs: vec![place.seq], ..Default::default() }).await?;
     let channel = place.channel.clone().unwrap_or_default();

@@ -20,11 +20,12 @@ use wk_rpc::status::with_code;
 use super::Endpoints;
 use super::letters::Again;
 
-/// The gRPC service. Clones share it. It answers `NotReady` until the endpoints are set.
+/// The gRPC service. Clones share its state. It answers `NotReady` until the endpoints are set.
 #[derive(Clone, Default)]
 pub struct EndpointService {
     parts: Arc<OnceLock<Running>>,
-    /// Ledger for the actions of operators. `None`: the manager's pages write them, with the name of the operator.
+    /// Audit log for the actions of operators. `None` for calls from the manager's pages, which record the action themselves, with the operator's
+    /// name.
     ledger: Option<Ledger>,
 }
 
@@ -65,7 +66,7 @@ impl EndpointService {
         self.parts.get().ok_or_else(|| with_code(Code::NotReady, "the api is starting"))
     }
 
-    /// Returns the parts, if the endpoint exists.
+    /// Like `parts`, but fails if no endpoint has this name.
     fn of(&self, name: &str) -> Result<&Running, Status> {
         let parts = self.parts()?;
         let names = parts.endpoints.names();
@@ -102,7 +103,7 @@ impl Webhooks for EndpointService {
     async fn test(&self, request: Request<pb::TestRequest>) -> Result<Response<pb::TestReply>, Status> {
         let name = request.into_inner().name;
         let (parts, began) = (self.of(&name)?, Instant::now());
-        // An empty list of events changes nothing at the backend, but tests the whole way to it.
+        // An empty list of events changes nothing at the backend, but tests the whole path to the backend.
         let sent = parts.endpoints.send(&name, MSG_NOTIFY, Bytes::from_static(b"[]"), false).await;
         let took_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
         let error = sent.as_ref().err().map(|failure| failure.reason.clone()).unwrap_or_default();

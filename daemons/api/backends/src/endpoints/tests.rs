@@ -56,7 +56,7 @@ impl Endpoints for Backend {
     }
 }
 
-/// Dead letters in memory, and a log that has only sequence 7.
+/// Dead letters in memory, and a channel that has only the message with sequence 7.
 #[derive(Default)]
 struct Shelf {
     letters: Mutex<BTreeMap<(u64, u64), cluster::DeadLetter>>,
@@ -164,7 +164,7 @@ async fn orders_of_wkctl_stand_in_the_ledger() {
         entry(Action::ReplayWebhook { webhook: webhook() }, "from 1970-01-01T00:01:00Z"),
         entry(Action::SkipWebhook { webhook: webhook() }, "0 passed over"),
     ];
-    assert_eq!(told, wanted, "those of the manager's pages are written there");
+    assert_eq!(told, wanted, "the manager's pages record their own actions");
 }
 
 #[tokio::test]

@@ -42,7 +42,8 @@ impl Backend {
         let until = questions.iter().map(|question| question.until).chain([Instant::now() + self.timeout]).min();
         let asks: Vec<Ask<'_>> = questions.iter().filter_map(|question| Ask::decode(&question.body).ok()).collect();
         let said = self.ask_until(&asks, until.unwrap_or_else(Instant::now)).await;
-        // If only some messages have no answer in time, the hook works.
+        // The hook counts as working if it answered for all messages, or if it answered for some and the rest only timed out or lost their
+        // connection.
         if said.iter().all(Option::is_some) || self.last.is_missing() && said.iter().any(Option::is_some) {
             self.last.good();
         }
@@ -121,7 +122,7 @@ impl Backend {
     }
 }
 
-/// Removes the address, which may contain a key.
+/// Removes the URL from the error, because the URL may contain a secret.
 fn without_address(err: reqwest::Error) -> Fault {
     Fault::Http(err.without_url())
 }

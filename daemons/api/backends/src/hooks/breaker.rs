@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Failed requests in a row after which the hook is not asked any more. Source: `docs/protocol/webhooks.md` §7.
+/// After this many failed requests in a row, the breaker opens: the hook counts as down. Source: `docs/protocol/webhooks.md` §7.
 const FAILURES_MAX: u32 = 20;
 /// While the hook counts as down, one message is sent to it at this interval, as a test.
 const TEST_EVERY: Duration = Duration::from_secs(5);
@@ -40,13 +40,13 @@ impl Breaker {
         }
     }
 
-    /// Records a successful request. True: the breaker was open before.
+    /// Records a successful request. Returns true if this closes the breaker.
     pub(super) fn answered(&mut self) -> bool {
         self.failures = 0;
         self.test_at.take().is_some()
     }
 
-    /// Records a failed request. True: the breaker opens now.
+    /// Records a failed request. Returns true if this opens the breaker.
     pub(super) fn failed(&mut self, now: Instant) -> bool {
         self.failures = self.failures.saturating_add(1);
         let gives_up = self.failures >= FAILURES_MAX && self.test_at.is_none();
@@ -70,7 +70,7 @@ mod tests {
         // One success in between resets the count.
         assert!(!breaker.answered());
         assert_eq!((0..FAILURES_MAX).filter(|_| breaker.failed(start)).count(), 1);
-        assert!(!breaker.failed(start), "one that was under way");
+        assert!(!breaker.failed(start), "a request that was already in flight does not open the breaker again");
         assert_eq!(breaker.may_ask(start), May::Nothing);
         let later = start + TEST_EVERY;
         assert_eq!([breaker.may_ask(later), breaker.may_ask(later)], [May::One, May::Nothing]);

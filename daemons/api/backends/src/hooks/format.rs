@@ -35,13 +35,13 @@ pub(super) enum Fault {
     Status(u16),
     #[error("the answer is larger than {HOOK_ANSWER_BYTES_MAX} bytes")]
     Large,
-    #[error("the answer is no JSON array: answer [{{\"allow\":true}}] for one message")]
+    #[error("the answer is not a JSON array: answer [{{\"allow\":true}}] for one message")]
     NoArray,
     #[error("{answers} answers to {messages} messages: give one for each, in their order")]
     Count { messages: usize, answers: usize },
-    #[error("an answer is no object with \"allow\": true or false")]
+    #[error("an answer is not an object with \"allow\": true or false")]
     NoAllow,
-    #[error("{given:?} is not read, the name is {name:?}")]
+    #[error("unknown field {given:?}, expected {name:?}")]
     Name { given: String, name: &'static str },
     #[error("\"reason\" must be a number from 2 to 255")]
     Reason,
@@ -50,12 +50,12 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    /// Whether one message of several may have caused the fault.
+    /// Whether a single message in the request may have caused the fault.
     pub(super) fn may_be_of_one(&self) -> bool {
         match self {
             Self::Late => false,
             Self::Http(err) => !err.is_connect(),
-            // A proxy answers these when the backend is down.
+            // A proxy returns these statuses when the backend is down.
             Self::Status(status) => !matches!(status, 429 | 502..=504),
             _ => true,
         }
@@ -181,8 +181,8 @@ mod tests {
     #[test]
     fn a_slip_in_a_name_lets_no_message_pass() {
         for (answer, told) in [
-            (r#"{"alow":false}"#, r#""alow" is not read, the name is "allow""#),
-            (r#"{"allow":true,"pay_load":"aG8="}"#, r#""pay_load" is not read, the name is "payload""#),
+            (r#"{"alow":false}"#, r#"unknown field "alow", expected "allow""#),
+            (r#"{"allow":true,"pay_load":"aG8="}"#, r#"unknown field "pay_load", expected "payload""#),
         ] {
             let fault = read(format!("[{answer}]").as_bytes(), 1).expect("an array").remove(0).expect_err("a slip");
             assert_eq!(fault.to_string(), told);

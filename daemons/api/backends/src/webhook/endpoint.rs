@@ -18,7 +18,7 @@ use wk_rpc::clock::unix_ms;
 use super::sender::{self, Post, Sender, SenderError};
 use crate::limits::{DELIVERIES_KEPT, WEBHOOK_GONE_AFTER};
 
-/// Only requests of this period count as recent. Otherwise an endpoint with few events would show refusals from long ago. Unit: ms.
+/// A request counts as recent for this long. Otherwise an endpoint with few events would show refusals from long ago. Unit: ms.
 const RECENT_MS: u64 = 300_000;
 
 /// A backend that receives events.
@@ -40,9 +40,9 @@ pub struct Endpoint {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Health {
-    /// First failure since the last accepted request. 0: the last request was accepted. Unit: ms since 1970.
+    /// Time of the first failure since the last accepted request. 0: the last request was accepted. Unit: ms since 1970.
     pub failing_since_ms: u64,
-    /// Result of the last request, for people. Empty: it was accepted.
+    /// Error text of the last request. Empty if the request was accepted.
     pub error: String,
     /// The endpoint did not answer: it cannot be reached, or is too slow.
     pub away: bool,
@@ -83,8 +83,8 @@ impl Endpoint {
         &self.settings.name
     }
 
-    /// Whether the endpoint has answered several different requests with 410, which means that it wants no more events. Then it gets none until an
-    /// operator has tested it. A single 410 may be about one event only.
+    /// Whether the endpoint has answered several different requests with 410, which means that it wants no more events. Such an endpoint gets no
+    /// events until an operator has tested it. A single 410 may be about one event only.
     fn has_left(&self) -> bool {
         self.gone.lock().len() >= WEBHOOK_GONE_AFTER
     }
@@ -105,7 +105,7 @@ impl Endpoint {
         self.ask(post).await
     }
 
-    /// Sends one request for an operator, even after answers of 410. If it is accepted, the other requests continue.
+    /// Sends one request for an operator, even after answers of 410. If the endpoint accepts it, normal delivery resumes.
     ///
     /// # Errors
     /// [`Failure`].
@@ -167,7 +167,7 @@ impl Endpoint {
         self.health.lock().refusal.clear();
     }
 
-    /// Continues with the health that the last process saved, unless this process has newer results.
+    /// Restores the health that the previous process saved, unless this process has newer results.
     pub(super) fn resume(&self, before: Health) {
         let is_new = self.deliveries.lock().is_empty();
         let mut health = self.health.lock();
@@ -178,7 +178,7 @@ impl Endpoint {
         }
     }
 
-    /// Returns the number of requests in the last minutes, how many were refused, and the last reason.
+    /// Returns the number of recent requests, how many of them failed, and the latest error.
     pub(super) fn recent(&self) -> (u32, u32, String) {
         let (deliveries, since_ms) = (self.deliveries.lock(), now_ms().saturating_sub(RECENT_MS));
         let recent = || deliveries.iter().filter(|delivery| delivery.at_ms >= since_ms);

@@ -1,4 +1,4 @@
-//! Saves failing endpoints in a file, so that the next process knows since when they fail.
+//! Saves failing endpoints in a file, so that the next process knows how long they have been failing.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use super::operate::shown;
 #[derive(Debug)]
 pub(super) struct Failing {
     file: PathBuf,
-    /// By name and address, because a new address has not failed yet.
+    /// The key is the endpoint's name and address, so that an endpoint with a new address starts as healthy.
     known: BTreeMap<String, Health>,
 }
 
@@ -46,7 +46,7 @@ impl Failing {
         match spawn_blocking(move || saved::write(&file, &written)).await {
             Ok(Ok(())) => self.known = now,
             // The next call tries again.
-            failed => tracing::debug!(?failed, "a restart would forget since when webhooks refuse"),
+            failed => tracing::debug!(?failed, "cannot save the list of failing webhook endpoints"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Client of a backend that receives events over gRPC. The service is defined by the original. An event has the same JSON data as over HTTP.
+//! Client of a backend that receives events over gRPC. The service is defined by the original server. An event has the same JSON data as over HTTP.
 
 use std::error::Error as _;
 use std::time::Duration;
@@ -17,14 +17,14 @@ use crate::limits::{WEBHOOK_CALL_TIMEOUT, WEBHOOK_DIAL_TIMEOUT};
 
 /// Interval of TCP keepalive. An idle connection to a dead host is found after a few intervals.
 const WEBHOOK_KEEPALIVE: Duration = Duration::from_secs(15);
-/// Characters that are kept of a backend's error text.
+/// A backend's error text is cut to this many characters.
 const DETAIL_CHARS_MAX: usize = 200;
 
 /// Sends over one connection, which is opened when it is needed.
 #[derive(Debug)]
 pub(super) struct GrpcSender {
     endpoint: Endpoint,
-    /// The connection, with its number.
+    /// The connection, and a number that increases each time the connection is replaced.
     conn: Mutex<(u64, Channel)>,
     /// Client for agent channels, which may have a separate HTTP target.
     agent: Option<HttpSender>,

@@ -17,14 +17,13 @@ use super::{consumer, replay};
 /// Events whose notices wait in a spool.
 const NOTICES: [&str; 2] = [MSG_OFFLINE, USER_ONLINE_STATUS];
 
-/// Removes the data of endpoints that are gone and of events that are not wanted, and saves the current endpoints. Retries until the cluster has done
-/// it.
+/// Removes the data of endpoints that are gone and of events that are not wanted, and saves the current endpoints. Retries until it succeeds.
 pub(super) async fn settle(cluster: ClusterData, followers: Followers, me: Me, endpoints: Vec<Endpoint>) {
     let names = endpoints.iter().map(|endpoint| endpoint.name.clone()).filter(|name| name != DEFAULT_ENDPOINT).collect();
     let unwanted = unwanted(&endpoints);
     let mut backoff = Backoff::default();
     while let Err(err) = forget_others(&cluster, &followers, me, (&names, &unwanted)).await {
-        tracing::debug!(%err, "endpoints that are gone are still remembered");
+        tracing::debug!(%err, "cannot delete the data of removed endpoints yet");
         tokio::time::sleep(backoff.pause()).await;
     }
 }
@@ -57,7 +56,7 @@ async fn forget_others(
         for event in NOTICES {
             Spool::new(cluster.clone(), name, (event, me.node), me.incarnation).clear().await?;
         }
-        tracing::info!(endpoint = name, "the endpoint is not configured any more: what waited for it is forgotten");
+        tracing::info!(endpoint = name, "the endpoint is not configured any more: its waiting events are deleted");
     }
     for (endpoint, event) in unwanted {
         Spool::new(cluster.clone(), endpoint, (event, me.node), me.incarnation).clear().await?;

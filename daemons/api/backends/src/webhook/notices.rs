@@ -1,8 +1,9 @@
-//! Notices of workers for the backend: `msg.offline` and `user.onlinestatus`.
+//! Sends *notices* to the backend: the events `msg.offline` and `user.onlinestatus`, which come from workers.
 //!
-//! A worker keeps a notice until it is settled: when the backend has accepted it, or, after 250 ms, when it is stored in the cluster's spool. So no
-//! worker waits for a backend, and a notice survives the crash of any process. Each endpoint has a [`queue`] for each event that it wants.
-//! [`body`] builds the requests, [`batch`] handles the results, and [`store`] keeps notices that have to wait.
+//! A worker keeps a notice until the api *settles* (acknowledges) it. The api does so when the backend has accepted the notice. If that takes more
+//! than 250 ms, the api stores the notice in the cluster's *spool* and settles it then. So no worker waits for a backend, and a notice survives the
+//! crash of any process. Each endpoint has a [`queue`] for each event that it wants. [`body`] builds the requests, [`batch`] handles the results, and
+//! [`store`] keeps notices that have to wait.
 
 mod batch;
 mod body;
@@ -82,7 +83,7 @@ impl Notices {
                 }
             });
             let held = Held { kind: item.kind, body: item.body.clone(), from: peer.name().to_owned(), since: Instant::now(), settle };
-            // If the queue is full, or has ended on a stop, the notice is not settled, and the worker stores it.
+            // If the queue is full, or closed because the process stops, the notice is not settled, and the worker stores it.
             drop(queue.try_send(held));
         }
     }
@@ -94,7 +95,7 @@ pub struct Queues {
     /// Queues by endpoint, in the order of the configuration.
     offline: Vec<Option<mpsc::Receiver<Held>>>,
     online: Vec<Option<mpsc::Receiver<Held>>>,
-    /// A fixed bug that is brought back for tests.
+    /// A known bug that tests can turn on, to check that they detect it.
     pub bug: Option<Bug>,
 }
 

@@ -17,9 +17,9 @@ use super::endpoint::Endpoint;
 use super::sender::Post;
 use crate::limits::WEBHOOK_POSTS_MAX;
 
-/// Lane of all messages, except for those of agent channels with a separate target.
+/// Default lane. Messages of different lanes are never sent in the same request.
 const ALL: u8 = 0;
-/// Lane of agent channels with a separate target.
+/// Lane for messages of agent channels, if the endpoint has a separate URL for them.
 const AGENTS: u8 = 1;
 
 /// An endpoint as a consumer of the journal.

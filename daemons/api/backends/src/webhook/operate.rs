@@ -1,4 +1,4 @@
-//! State of running endpoints for operators, and their actions.
+//! Reports the state of running endpoints to operators, and carries out their actions: test, skip and replay.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use super::sender::Post;
 use super::{Parts, Ready, consumer};
 use crate::endpoints::Endpoints;
 
-/// Age of the oldest waiting event above which an endpoint counts as slow.
+/// An endpoint counts as slow if its oldest waiting event is older than this.
 const SLOW_MS: u64 = 10_000;
 /// Interval at which the gauges are updated.
 const WATCH_EVERY: Duration = Duration::from_secs(10);
@@ -48,7 +48,7 @@ struct Running {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Waiting {
     events: u64,
-    /// Number of events that are notices about users.
+    /// How many of `events` are `msg.offline` or `user.onlinestatus`.
     notices: u64,
     /// Time of the oldest event. 0: nothing waits.
     oldest_ms: u64,
@@ -81,7 +81,7 @@ impl RunningWebhooks {
         webhooks
     }
 
-    /// Updates the gauges until the stop.
+    /// Updates the gauges until the process stops.
     async fn watch(self: Arc<Self>) {
         let endpoints: Vec<_> = self.running.iter().map(|running| Arc::clone(&running.endpoint)).collect();
         let mut failing = Failing::resume(self.parts.failing.clone(), &endpoints).await;
@@ -160,7 +160,7 @@ impl RunningWebhooks {
     }
 }
 
-/// Starts a replay: feeds that send stored messages once more.
+/// Starts a replay, which sends stored messages once more.
 fn again(parts: &Parts, endpoint: &Arc<Endpoint>, (registered, from_ms): (Registered, u64), scope: &Scope) -> Following {
     let mark = format!("{from_ms}/{}", now_ms());
     let consumer = Notify::new(Arc::clone(endpoint), Some(mark), parts.metrics.clone());
@@ -231,7 +231,7 @@ impl Endpoints for RunningWebhooks {
         if let Some(live) = &running.live {
             passed = passed.with(messages(live.skip().await?));
         }
-        tracing::info!(endpoint = name, events = passed.events, "what waited for the endpoint was skipped");
+        tracing::info!(endpoint = name, events = passed.events, "the endpoint's waiting events were skipped");
         Ok(pb::SkipReply { waiting: passed.events, oldest_ms: passed.oldest_ms, notices: passed.notices })
     }
 

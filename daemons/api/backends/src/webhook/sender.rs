@@ -21,7 +21,7 @@ use crate::limits::{
     WEBHOOK_ANSWER_PAUSE, WEBHOOK_DIAL_TIMEOUT, WEBHOOK_IDLE_PER_HOST, WEBHOOK_IDLE_TIMEOUT, WEBHOOK_REDIRECTS_MAX, WEBHOOK_TOTAL_TIMEOUT,
 };
 
-/// Bytes of an answer that are read, so that its connection can be reused. Longer answers close the connection. Unit: bytes.
+/// An answer is read up to this size, so that its connection can be reused. Longer answers close the connection. Unit: bytes.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 
 /// Sent because firewalls refuse requests without a user agent.
@@ -98,7 +98,7 @@ impl SenderError {
     }
 }
 
-/// COMPAT: servers refuse a message above their limit, 4 MiB by default, with the same status as when they are busy.
+/// COMPAT: gRPC servers return `ResourceExhausted` both when they are busy and when a message exceeds their limit (4 MiB by default).
 fn grpc_trouble(code: Code, is_answer: bool) -> Trouble {
     match code {
         Code::ResourceExhausted | Code::DeadlineExceeded => Trouble::TooMuch,
@@ -131,7 +131,7 @@ pub struct Post<'a> {
     pub agent: bool,
     /// Id of the replay, if the request is part of one.
     pub replay: Option<&'a str>,
-    /// Send the request over a separate connection, because its event has failed before, even without others in the request.
+    /// Send the request over a separate connection, because its event has already failed in a request of its own.
     pub apart: bool,
 }
 
@@ -213,7 +213,8 @@ pub fn client(urls: &[&str], signer: &Signer) -> Result<Client, SenderError> {
 
 /// Like [`client`], with at most `idle` idle connections per host.
 fn client_keeping(idle: usize, urls: &[&str], signer: &Signer) -> Result<Client, SenderError> {
-    // COMPAT: some backends compare header names with their capitals: `Content-Type` of the original, or `webhook-id` of Standard Webhooks.
+    // COMPAT: some backends compare header names case-sensitively. They expect `Content-Type`, as the original server sends it, or `webhook-id`, as
+    // Standard Webhooks spells it.
     build(urls, || if signer.signs() { builder(idle) } else { builder(idle).http1_title_case_headers() }).map_err(SenderError::Client)
 }
 
@@ -222,7 +223,7 @@ pub fn build(urls: &[&str], builder: impl Fn() -> ClientBuilder) -> reqwest::Res
     // An error means that a provider is already installed.
     drop(rustls::crypto::ring::default_provider().install_default());
     match builder().build() {
-        // Without certificates only a redirect to https fails, with an error of its own.
+        // Without certificates only a redirect to https fails, and that request reports the error.
         Err(_) if !urls.iter().any(|url| is_https(url)) => builder().tls_certs_only([]).build(),
         built => built,
     }

@@ -28,7 +28,7 @@ impl Signer {
         !self.keys.is_empty()
     }
 
-    /// Returns the headers of a request that is sent at this second. Without keys there is only the mark of a replay.
+    /// Returns the headers of a request that is sent at the Unix time `now_s`. Without keys, the only possible header is `webhook-replay`.
     pub fn headers(&self, post: &Post<'_>, now_s: i64) -> Vec<(&'static str, String)> {
         let replay = post.replay.map(|_| ("webhook-replay", "1".to_owned()));
         if !self.signs() {
@@ -47,7 +47,7 @@ impl Signer {
     }
 }
 
-/// Id of a request. It is the same for each attempt with the same events, and differs for all others.
+/// Id of a request. It is the same for each attempt with the same events, and different for any other request.
 fn id(post: &Post<'_>) -> String {
     let mut context = digest::Context::new(&SHA256);
     context.update(post.event.as_bytes());

@@ -17,7 +17,7 @@ use super::notify::Notify;
 use super::sender::{Post, Sender, SenderError};
 use super::*;
 
-/// A backend that records each request: for agents, replayed, body.
+/// A backend that records each request as (is for an agent channel, is a replay, body).
 #[derive(Default)]
 struct Sink {
     bodies: Mutex<Vec<(bool, bool, Bytes)>>,
@@ -54,7 +54,7 @@ fn endpoint(sink: &Arc<Sink>) -> (Arc<Endpoint>, ApiMetrics) {
     (Endpoint::over(Arc::clone(sink) as _, settings("a"), metrics.clone()), metrics)
 }
 
-/// Creates a journal entry with messages with these ids in channel `g`.
+/// Creates a journal entry for channel `g`, with one message for each id.
 fn entry(channel_type: u32, ids: &[i64]) -> pb::JournalEntry {
     let mut records = BytesMut::new();
     for &message_id in ids {

@@ -63,7 +63,7 @@ fn serve(listener: TcpListener) -> Arc<Mutex<Vec<usize>>> {
     requests
 }
 
-/// Longer than everything here, except for an answer that never comes.
+/// A timeout that is reached only if the backend never answers.
 const PATIENCE: Duration = Duration::from_secs(60);
 const REFUSED: Option<Decision> = Some(Decision::Refuse(Reason::NOT_ALLOW_SEND));
 

@@ -1,4 +1,4 @@
-//! Tracks notices that are being sent to an endpoint, until all are accepted or given up. Pure.
+//! Tracks notices that are being sent to an endpoint, until all are accepted or given up. Does no I/O.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,13 +10,14 @@ use wk_journal::{Failure, Trouble};
 
 use super::body::{Keeper, Notice, Rules, Unit, can_divide};
 
-/// Units that are sent in order, as many at once as the endpoint accepts. A unit that fails alone gets a batch of its own.
+/// A list of [`Unit`]s (messages or events) that are sent in order, as many per request as the endpoint accepts. A unit *fails alone* if a request
+/// with only this unit fails. Such a unit gets a batch of its own.
 pub(super) struct Batch {
     units: VecDeque<Unit>,
     trial: Trial,
     /// Number of units in the current request, or in the next one.
     sent: usize,
-    /// Time of the next request. `None`: one is in flight.
+    /// Time of the next request. `None` while a request is in flight.
     resume_at: Option<Instant>,
     /// Set if the only unit of the batch has failed alone.
     suspect: Option<Suspect>,
@@ -79,7 +80,7 @@ impl Batch {
         self.resume_at = None;
     }
 
-    /// Returns the units of the next request as done, because there is nothing to send for them.
+    /// Removes and returns the units of the next request. Used when there is nothing to send for them.
     pub(super) fn take_unsent(&mut self) -> Vec<Unit> {
         let silent = self.units.drain(..self.sent).collect();
         self.sent = self.first();
@@ -103,7 +104,7 @@ impl Batch {
         taken
     }
 
-    /// Handles a failed request. True: it had a single unit, so the unit or the endpoint is at fault.
+    /// Handles a failed request. Returns true if the request had a single unit, so that either this unit or the endpoint is at fault.
     pub(super) fn failed(&mut self, failure: &Failure, now: Instant) -> bool {
         let is_long = matches!(failure.trouble, Trouble::TooMuch | Trouble::TooLarge);
         if is_long && self.sent == 1 && self.units.front().is_some_and(|unit| can_divide(unit, self.pieces)) {
@@ -119,7 +120,7 @@ impl Batch {
         next == Next::Alone
     }
 
-    /// Removes all units except the first, which failed alone.
+    /// Keeps only the first unit, which failed alone, and returns the others.
     pub(super) fn others(&mut self) -> Vec<Unit> {
         let others = self.units.split_off(1.min(self.units.len()));
         self.sent = self.first();

@@ -1,4 +1,4 @@
-//! Builds the requests for notices. Pure.
+//! Builds the requests for notices (`msg.offline` and `user.onlinestatus` events). Does no I/O.
 
 use std::collections::{HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -27,10 +27,10 @@ use crate::limits::WEBHOOK_POSTS_MAX;
 const JOIN: Duration = Duration::from_millis(100);
 /// Largest number of events in one request.
 const ONLINE_EVENTS_MAX: usize = 1_000;
-/// Smallest number of receivers in one request, when those of a message are divided.
+/// Smallest number of receivers in one request, when the receivers of a message are split over several requests.
 const RECEIVERS_MIN: usize = 100;
 
-/// Storage of a notice until the backend has it.
+/// Where a notice is stored until the backend has accepted it.
 pub(super) enum Keeper {
     /// The worker that sent it.
     Worker(Held),
@@ -121,7 +121,7 @@ impl Rules {
         }
     }
 
-    /// Removes units for a request from the queue, without those whose key is busy.
+    /// Removes units for a request from the queue. Skips units whose key is in `busy`.
     pub(super) fn next(self, queue: &mut VecDeque<Notice>, now: Instant, mut busy: HashSet<u64>) -> Next {
         let mut units = Vec::new();
         let mut at = 0;
@@ -142,9 +142,11 @@ impl Rules {
         if units.is_empty() { due.map_or(Next::Empty, Next::Wait) } else { Next::Units(units) }
     }
 
-    /// Removes one unit that may be accepted although others are refused. Normally it chooses among the first units of all keys that are not busy.
-    /// With `any` it chooses among all units in two of three rounds, also of busy keys. Each `round` chooses another one. The second value is the
-    /// number of earlier notices with the same key.
+    /// Takes one unit from the queue as a *probe*, to test whether the endpoint refuses everything or only certain units. Also returns the number of
+    /// earlier notices with the same key.
+    ///
+    /// Normally the candidates are the first unit of each key that is not in `busy`. If `any` is set, all units are candidates in two of every three
+    /// rounds. Each `round` picks a different candidate.
     pub(super) fn probe(queue: &mut VecDeque<Notice>, busy: &HashSet<u64>, (any, round): (bool, usize)) -> Option<(Unit, usize)> {
         let mut seen = busy.clone();
         let first: Vec<_> = queue.iter().enumerate().filter(|(_, notice)| seen.insert(notice.key)).collect();
@@ -158,8 +160,8 @@ impl Rules {
         Some((take(queue, at), before))
     }
 
-    /// Builds the bodies for these units, each of at most `bytes_max`. The receivers of one message are divided into at least `pieces` bodies. The
-    /// second value is the actual number.
+    /// Builds the bodies for these units, each of at most `bytes_max`. The receivers of one message are divided into at least `pieces` bodies. Also
+    /// returns the number of pieces that was used.
     pub(super) fn encode(self, units: &[&Unit], mut pieces: usize, bytes_max: usize) -> (Encoded, usize) {
         loop {
             let bodies = self.bodies(units, pieces);
@@ -261,7 +263,7 @@ fn gzip(bytes: &[u8]) -> Option<Vec<u8>> {
     encoder.finish().ok()
 }
 
-/// COMPAT: the connection has the number that `/connz` shows. Backends read it as a signed 64-bit number.
+/// COMPAT: the connection id in the event is the one that `/connz` shows. Backends read it as a signed 64-bit number.
 fn online(event: &Online<'_>) -> String {
     let Online { uid, device_flag, online, conn, same_flag, total, .. } = event;
     format!("{uid}-{}-{}-{}-{same_flag}-{total}", device_flag.0, u8::from(*online), conn.on_node())

@@ -1,4 +1,8 @@
-//! Queue for the notices of one event to one endpoint.
+//! Queue that sends one type of notice (`msg.offline` or `user.onlinestatus`) to one endpoint. Notices that have to wait are stored in the cluster's
+//! *spool*.
+//!
+//! A [`Unit`] is one message or event. It *fails alone* if a request with only this unit fails. Other units are then sent as *probes*, to find out
+//! whether the unit or the endpoint is at fault.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -29,9 +33,9 @@ use crate::webhook::sender::Post;
 
 mod keeping;
 
-/// Time for requests in flight to end on a stop. After it, their notices are written to the spool.
+/// Time for requests in flight to finish when the process stops. After this time, their notices are written to the spool.
 const STOP_GRACE: Duration = Duration::from_secs(2);
-/// Probes before a pause, while the endpoint accepts nothing.
+/// While the endpoint accepts nothing, the queue pauses after this many probes.
 const PROBES: usize = 3;
 /// After this many failed probes, [`UNSURE_READ`] more notices may be read into memory.
 const PROBES_PER_PAGE: usize = 3 * PROBES;
@@ -59,7 +63,7 @@ struct Dead {
     reason: String,
 }
 
-/// INVARIANT: notices are in this order: batches in flight, `queue`, rows of the spool that are not in it, `later`.
+/// INVARIANT: from oldest to newest, the notices are in: `batches`, `queue`, the unread rows of the spool, `later`.
 pub(super) struct NoticeQueue {
     event: &'static str,
     rules: Rules,
@@ -79,8 +83,7 @@ pub(super) struct NoticeQueue {
     only_fails: bool,
     /// Time of the last accepted request.
     taken_at: Option<Instant>,
-    /// Batch that is sent as a test while the endpoint may be refusing everything, and the number of notices with the same key that were before it
-    /// in the queue.
+    /// The current probe: the number of its batch, and how many notices with the same key were ahead of it in the queue.
     probe: Option<(u64, usize)>,
     /// Earliest time of the next probe.
     probe_at: Instant,
@@ -102,7 +105,7 @@ pub(super) struct NoticeQueue {
     open: HashMap<Place, usize>,
     /// Rows to remove.
     gone: Vec<Place>,
-    /// No notice that a worker still keeps is older than this. The time may be too early; `keep` corrects it.
+    /// Arrival time of the oldest notice that a worker still keeps. The value may be too early; `keep` corrects it.
     held_since: Option<Instant>,
     /// After a failure, the spool is not used until this time.
     store_at: Instant,
@@ -110,7 +113,7 @@ pub(super) struct NoticeQueue {
     keep_at: Instant,
     store_dead_at: Instant,
     look_at: Instant,
-    /// A fixed bug that is brought back for tests.
+    /// A known bug that tests can turn on, to check that they detect it.
     pub(super) bug: Option<Bug>,
 }
 
@@ -218,15 +221,15 @@ impl NoticeQueue {
         if self.behind { self.later.push_back(notice) } else { self.queue.push_back(notice) }
     }
 
-    /// Whether another batch can be sent. Units that failed alone do not count towards the limit of the others.
+    /// Whether another batch can be sent. Units that failed alone have a separate limit.
     fn has_room(&self) -> bool {
         let suspects = self.suspects();
         self.batches.len() - suspects < self.rules.requests() && suspects < WEBHOOK_IN_DOUBT_MAX
     }
 
     /// Whether rows of the spool may be read. If nothing was accepted for a minute, only a few are read, because notices in memory cannot be written
-    /// back when the disk is full. The endpoint may refuse exactly these notices and accept others. So the limit grows after every
-    /// [`PROBES_PER_PAGE`] failed probes.
+    /// back when the disk is full. But the endpoint may be refusing only the notices in memory, and would accept later ones. So the limit grows after
+    /// every [`PROBES_PER_PAGE`] failed probes.
     fn has_place(&self) -> bool {
         let is_away = self.is_unsure() && self.taken_at.is_none_or(|at| at.elapsed() > LOOK_EVERY);
         let most = if is_away { self.probes / PROBES_PER_PAGE * UNSURE_READ } else { SPOOL_READ_MAX };
@@ -432,7 +435,7 @@ impl NoticeQueue {
         }
     }
 
-    /// Drops all waiting notices for an operator who wants only new ones. The spool is already empty.
+    /// Drops all waiting notices, at the request of an operator. The spool is already empty.
     fn skip(&mut self) {
         self.probe = None;
         let waiting = std::mem::take(&mut self.batches).into_values().flat_map(Batch::into_units);

@@ -9,7 +9,7 @@ use wk_rpc::{CallError, ClusterData};
 pub(super) trait Store: Send + Sync + 'static {
     /// Appends rows to the spool.
     async fn put(&self, rows: &[&[Item]]) -> Result<Vec<Place>, Unwritten>;
-    /// Reads the oldest rows after a row. `None`: the oldest of all.
+    /// Reads up to `limit` rows that follow `after`, oldest first. `None`: starts at the oldest row.
     async fn oldest(&self, after: Option<Place>, limit: u32) -> Result<Oldest, CallError>;
     async fn remove(&self, places: &[Place]) -> Result<(), CallError>;
     /// Reports that a worker has written rows up to this time. Rows appended from now on get a later time, which keeps the order.

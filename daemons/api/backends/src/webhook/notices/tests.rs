@@ -1,4 +1,4 @@
-//! Tests queues with an in-memory spool and a backend that can be down. Time is paused, so pauses cost nothing.
+//! Tests queues with an in-memory spool and a backend that can be down. The clock is simulated, so waiting takes no real time.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -485,7 +485,7 @@ async fn offline_notices_wait_in_the_spool_and_come_in_order() {
     sink.away.store(false, Ordering::Relaxed);
     run.until(|run| run.sink.bodies.lock().len() >= 300 && run.store.len() == 0).await;
     let ids: Vec<i64> = sink.bodies.lock().iter().map(|body| body["message_id"].as_i64().unwrap()).collect();
-    assert_eq!(ids, (1..=300).collect::<Vec<i64>>(), "those of a channel come in order");
+    assert_eq!(ids, (1..=300).collect::<Vec<i64>>(), "the notices of a channel arrive in order");
     run.end().await;
 }
 
@@ -520,7 +520,7 @@ async fn whenever_the_api_dies_the_backend_hears_of_all() {
         assert_eq!(missed(None, dies_after).await, [0_u64; 0], "{dies_after:?}");
         found += usize::from(!missed(Some(Bug::EarlyNotice), dies_after).await.is_empty());
     }
-    assert!(found > 10, "the bug that was put back shows only {found} times");
+    assert!(found > 10, "the injected bug was detected only {found} times");
 }
 
 #[tokio::test(start_paused = true)]

@@ -20,7 +20,7 @@ use crate::webhook::tests::settings;
 /// Method, query, content type and body of each request that arrived.
 type Seen = Arc<Mutex<Vec<(Method, String, String, Bytes)>>>;
 
-/// `/hook` answers with the next status of its list. `/<status>` redirects there with this status.
+/// `/hook` answers with the next status of its list. `/<status>` redirects to `/hook` with this status.
 async fn backend(statuses: &'static [u16]) -> (String, Seen) {
     let hook = move |State(seen): State<Seen>, method: Method, RawQuery(query): RawQuery, headers: HeaderMap, body: Bytes| async move {
         let content = headers.get("content-type").map_or("", |value| value.to_str().unwrap()).to_owned();
@@ -76,7 +76,7 @@ async fn a_further_endpoint_accepts_with_any_2xx_and_leaves_when_all_gets_410() 
     let (crm, body) = (endpoint("crm"), post(Bytes::from_static(b"[1]")));
     assert_eq!((crm.send(&body).await, crm.send(&body).await), (Ok(()), Ok(())));
     for _ in 0..2 {
-        assert_eq!(crm.send(&body).await.unwrap_err().trouble, Trouble::Refused, "the same event again says nothing of others");
+        assert_eq!(crm.send(&body).await.unwrap_err().trouble, Trouble::Refused, "repeated 410s for one event count only once");
     }
     assert_eq!(crm.send(&body).await, Ok(()));
     let mut left = None;
@@ -122,7 +122,7 @@ async fn a_redirect_that_loses_the_body_is_no_success() {
             format!("backend answered {status} and names \"/hook\": configure the address that takes the POST itself")
         );
     }
-    assert!(seen.lock().is_empty(), "nobody is asked without the messages: {:?}", seen.lock());
+    assert!(seen.lock().is_empty(), "no request is sent without its body: {:?}", seen.lock());
 }
 
 #[tokio::test]
@@ -183,7 +183,7 @@ async fn an_answer_that_breaks_off_is_no_success() {
     }
 }
 
-/// COMPAT: some backends compare header names with their capitals.
+/// COMPAT: some backends compare header names case-sensitively.
 #[tokio::test]
 async fn headers_are_written_as_the_original_writes_them() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -227,7 +227,7 @@ async fn an_upload_has_the_whole_time_of_the_request() {
     backend.await.unwrap();
 }
 
-/// The feed handles a busy backend and a refusal differently.
+/// The journal's consumer must be able to distinguish a busy backend from a refusal.
 #[tokio::test]
 async fn a_busy_backend_is_no_refusal() {
     let failure = async |answer| {

@@ -1,4 +1,4 @@
-//! Stores the notices of a queue that have to wait, and dead letters, in the cluster.
+//! Stores a queue's data in the cluster: waiting notices in the *spool*, and notices that were given up as *dead letters*.
 
 use std::collections::hash_map::Entry;
 
@@ -24,7 +24,8 @@ const CUT_ROWS: u32 = 500;
 const LETTER_BYTES_MAX: usize = 2 << 20;
 
 impl NoticeQueue {
-    /// Writes notices that workers have kept for too long to the spool. Notices in flight stay in memory too, all others leave it.
+    /// Writes notices to the spool when workers have kept them for too long. Notices in flight also stay in memory; the others are dropped from
+    /// memory.
     pub(super) async fn keep(&mut self, held_max: std::time::Duration) {
         let now = Instant::now();
         let under_way = || self.batches.values().flat_map(|batch| batch.notices()).chain(self.dead.iter().flat_map(|dead| &dead.unit));
@@ -103,7 +104,7 @@ impl NoticeQueue {
             Ok(()) => {
                 for Dead { unit, attempts, reason } in std::mem::take(&mut self.dead) {
                     let (endpoint, event) = (self.endpoint.name(), self.event);
-                    tracing::warn!(endpoint, event, attempts, reason, "an event is a dead letter: others are taken");
+                    tracing::warn!(endpoint, event, attempts, reason, "an event became a dead letter: others are accepted");
                     self.done(vec![unit]);
                 }
             }
@@ -155,7 +156,8 @@ impl NoticeQueue {
         }
     }
 
-    /// Removes rows that are too old, and the oldest ones above the limit. While the disk is nearly full, removes a tenth of all, but no fresh ones.
+    /// Removes rows that are too old, and the oldest rows if the spool exceeds its size limit. While the disk is nearly full, each call shrinks the
+    /// spool by a tenth, but keeps rows younger than `BACKLOG_AGE`.
     pub(super) async fn cut(&mut self) {
         let ago = |age| now_ms().saturating_sub(millis(age));
         let too_old = ago(SPOOL_AGE_MAX);
@@ -244,7 +246,7 @@ impl NoticeQueue {
                 self.queue.extend(items.into_iter().map(notice));
             }
             Err(err) => {
-                // The row stays for a release that can read it, until it is too old.
+                // Keep the row until it expires: another release may be able to read it.
                 tracing::error!(event = self.event, %err, "notices in the spool cannot be read");
                 self.open.insert(row.place, 1);
             }

@@ -2,10 +2,10 @@
 
 use reqwest::Url;
 
-/// Port of the original's HTTP API.
+/// Default port of the HTTP API of the original WuKongIM.
 const PORT: u16 = 5001;
 
-/// Parses a typed address, with or without `http://`, port, and a slash at the end. Behind a proxy, the API may be below a path.
+/// Parses the operator's input. `http://`, the port and a trailing slash are optional. A path is kept, because a proxy may serve the API under one.
 ///
 /// # Errors
 /// A text for the operator, when this is not an address of the HTTP API.
@@ -37,8 +37,8 @@ pub(super) fn hint(url: &Url) -> String {
         Some(5300) => "port 5300 has the pages for operators",
         Some(5100 | 5200 | 5210) => "this port is for clients",
         Some(5172) => "port 5172 has the chat demo",
-        Some(11110) => "port 11110 is for the nodes among each other",
-        _ if url.path().len() > 1 => "the HTTP API usually lies at no path",
+        Some(11110) => "port 11110 is for traffic between nodes",
+        _ if url.path().len() > 1 => "the address of the HTTP API usually has no path",
         _ => "the HTTP API of an original usually has port 5001 (`httpAddr` in its configuration)",
     };
     if url.port() == Some(PORT) && url.path().len() <= 1 {
@@ -71,6 +71,6 @@ mod tests {
         }
         let hint = |typed: &str| hint(&read(typed).unwrap());
         assert!(hint("old:5300").ends_with("wkctl import http://old:5001") && hint("old:5100").contains("for clients"));
-        assert!(hint("http://old:5001/web").contains("at no path") && !hint("old").contains("wkctl"));
+        assert!(hint("http://old:5001/web").contains("has no path") && !hint("old").contains("wkctl"));
     }
 }

@@ -1,4 +1,5 @@
-//! Answers of the original's routes, with the fields that an import needs. Go writes an empty list as null, and later releases may add fields.
+//! Responses of the old server's HTTP routes, with the fields that an import needs. Go writes an empty list as null, and later releases may add
+//! fields.
 
 use serde::{Deserialize, Deserializer};
 
@@ -7,7 +8,7 @@ fn given<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(deserializer:
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
-/// Page of a list that begins with the newest entry.
+/// One page of a list that is sorted newest first.
 #[derive(Debug, Deserialize)]
 pub(super) struct ListPage<T> {
     #[serde(default = "Vec::new", deserialize_with = "given", bound(deserialize = "T: Deserialize<'de>"))]
@@ -17,11 +18,11 @@ pub(super) struct ListPage<T> {
     pub(super) more: u8,
 }
 
-/// Entry of a list that begins with the newest one.
+/// Entry of a list that is sorted newest first.
 pub(super) trait Listed {
     /// Position in the list. Unit: ns since 1970; 0: the entry has no position.
     fn created_at(&self) -> i64;
-    /// Distinguishes entries of the same time.
+    /// Distinguishes entries that have the same creation time.
     fn name(&self) -> (&str, u64);
 }
 
@@ -66,7 +67,7 @@ pub(super) struct Device {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Channel {
-    /// Id; for type 1 a uid.
+    /// Channel id. For a person channel (type 1), this is a uid.
     pub(super) channel_id: String,
     pub(super) channel_type: u8,
     /// 1: the channel accepts no messages.
@@ -87,7 +88,7 @@ pub(super) struct Log {
     /// Internal id.
     pub(super) channel_id: String,
     pub(super) channel_type: u8,
-    /// Newest message; 0: there is none.
+    /// Sequence of the newest message; 0 if the channel has no messages.
     pub(super) last_message_seq: u64,
     /// Unit: ns since 1970.
     pub(super) created_at: i64,
@@ -111,7 +112,7 @@ pub(super) struct Conversation {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Shows {
-    /// For type 1 the other user.
+    /// Channel id. For a person channel (type 1), this is the uid of the other user.
     pub(super) channel_id: String,
     pub(super) channel_type: u8,
     /// Number of unread messages.
@@ -127,7 +128,7 @@ pub(super) struct Shows {
 #[serde(default)]
 pub(super) struct Bound {
     pub(super) uid: String,
-    /// Number of the plugin.
+    /// Id of the plugin.
     pub(super) plugin_no: String,
 }
 
@@ -143,7 +144,7 @@ pub(super) struct Plugin {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Synced {
-    /// Ascending.
+    /// Sorted by sequence, oldest first.
     #[serde(deserialize_with = "given")]
     pub(super) messages: Vec<Message>,
 }
@@ -185,7 +186,7 @@ pub(super) struct Header {
     pub(super) sync_once: u8,
 }
 
-/// Result of the events of a stream message.
+/// State of a stream message after all of its events so far.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(super) struct Events {
@@ -208,7 +209,7 @@ pub(super) struct Event {
     pub(super) error: String,
 }
 
-/// Reads an id as number or as text, because the routes differ.
+/// Reads an id, which some routes return as a number and others as a string.
 fn number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]

@@ -1,6 +1,6 @@
-//! Changes on the old server, read from its logs. It keeps a metadata log for each slot, and never trims it. After the first run only new
-//! log entries are read, and only the data that they name is requested. This takes seconds. The logs also have data that no list returns:
-//! positions of deleted conversations, and `send_ban`.
+//! Finds out what has changed on the old server, by reading its metadata logs. The old server keeps one log for each slot (partition), and never
+//! trims it. After the first run only new log entries are read, and only the data that they refer to is requested. This takes seconds. The logs also
+//! contain data that no list route returns: `send_ban`, and the sequence up to which a conversation was deleted.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -23,7 +23,7 @@ const SLOTS_ATTEMPTS: usize = 10;
 pub(super) struct Slot {
     id: u32,
     leader_id: u64,
-    /// Last entry of its log.
+    /// Index of the last entry in the slot's log.
     pub(super) log_index: u64,
 }
 
@@ -44,7 +44,7 @@ pub(super) struct Entry {
     pub(super) data: String,
 }
 
-/// Fields of the data in entries.
+/// Parsed form of `Entry::data`.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 struct Content {
@@ -69,7 +69,7 @@ struct Content {
 /// A channel of the old server: id and type.
 pub(super) type Name = (String, u8);
 
-/// Settings of a channel that no list returns.
+/// Channel settings that the old server's list routes do not return.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Flags {
     pub(super) large: bool,
@@ -94,7 +94,7 @@ pub(super) struct Changes {
 }
 
 impl Changes {
-    /// Adds the changes of an entry. False: the entry is unknown, so the logs are not a reliable source.
+    /// Adds the changes of an entry. Returns false if the entry is of an unknown kind: changes may then be missed.
     fn add(&mut self, entry: &Entry) -> bool {
         let Ok(value) = serde_json::from_str::<Value>(&entry.data) else {
             return entry.data.is_empty() && self.add_one(&entry.cmd, Content::default());
@@ -174,9 +174,9 @@ impl Changes {
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Marks {
-    /// Last entry of each slot.
+    /// Index of the last log entry, by slot.
     pub(super) slots: BTreeMap<u32, u64>,
-    /// Hash of the last entry in one of these slots. If it has changed, this is another server.
+    /// Hash of the last entry of the longest log. If that entry is different in a later run, the address now belongs to another server.
     pub(super) seal: u64,
     /// Time of these positions, by the clock of the old server. Unit: ms since 1970.
     pub(super) at_ms: i64,
@@ -201,7 +201,7 @@ impl Run {
 
     /// Reads all slots in the order of their ids, which count from 0. Empty: the old server does not return them.
     ///
-    /// COMPAT: a node of a cluster sometimes leaves out the slots of another node. So the request is repeated until an answer has nothing new.
+    /// COMPAT: a node of a cluster sometimes leaves out the slots of another node. So the request is repeated until an answer adds no new slot.
     async fn slots(&self) -> Result<Vec<Slot>, Ending> {
         let mut slots: BTreeMap<u32, Slot> = BTreeMap::new();
         for _ in 0..SLOTS_ATTEMPTS {
@@ -221,7 +221,7 @@ impl Run {
         Ok(Vec::new())
     }
 
-    /// Hash of the entry at the largest mark. `None`: the entry cannot be read.
+    /// Hashes the log entry at the highest index in `marks`. `None`: the entry cannot be read.
     async fn seal(&self, slots: &[Slot], marks: &BTreeMap<u32, u64>) -> Result<Option<u64>, Ending> {
         let largest = slots.iter().max_by_key(|slot| (marks.get(&slot.id).copied().unwrap_or(0), slot.id));
         let Some((slot, index)) = largest.and_then(|slot| Some((slot, *marks.get(&slot.id)?))).filter(|(_, index)| *index > 0) else {
@@ -234,7 +234,7 @@ impl Run {
 
     /// Reads the entries after an index, in ascending order. `None`: they cannot be read.
     ///
-    /// COMPAT: the original does not accept index 0 as a position. So the first entry is requested alone, as the one before entry 2.
+    /// COMPAT: the original does not accept index 0 as a position. So the first entry is read separately, by asking for the entry before index 2.
     async fn entries(&self, slot: &Slot, after: u64, limit: usize) -> Result<Option<Vec<Entry>>, Ending> {
         let (side, place, limit) = if after == 0 { ("next", 2, 1) } else { ("pre", after, limit) };
         let [id, leader, place, limit] = [slot.id.to_string(), slot.leader_id.to_string(), place.to_string(), limit.to_string()];
@@ -275,7 +275,8 @@ impl Run {
         Ok(Some(changes))
     }
 
-    /// Collects the channels, by [`Run::name_of`], that ever had a user on the deny or allow list. `None`: the logs cannot be read.
+    /// Finds the channels that ever had a user on the deny or allow list, and returns their hashes ([`Run::name_of`]). `None`: the logs cannot be
+    /// read.
     pub(super) async fn ever_listed(&self, slots: &[Slot]) -> Result<Option<HashSet<u64>>, Ending> {
         let mut listed = HashSet::new();
         for slot in slots {
@@ -291,7 +292,7 @@ impl Run {
         Ok(Some(listed).filter(|_| !slots.is_empty()))
     }
 
-    /// Hash of a channel's id and type, which takes little memory.
+    /// Hash of a channel's id and type. It takes less memory than the id.
     pub(super) fn name_of(id: &str, kind: u8) -> u64 {
         hash_payload(format!("{kind}\n{id}").as_bytes())
     }
@@ -306,7 +307,7 @@ impl Run {
         let entries = self.entries_behind(slot, after).await?;
         let Some(last) = entries.last().map(|entry| entry.index) else { return Ok(None) };
         let mut changes = Changes::default();
-        // Skip unknown entries, because only details are read here.
+        // Unknown entries can be skipped: the callers need only certain known kinds.
         for entry in &entries {
             changes.add(entry);
         }

@@ -14,7 +14,7 @@ use super::run::{Ending, Run, each};
 use super::source::ListPosition;
 
 impl Run {
-    /// Imports all channels with a row.
+    /// Imports all channels that have a row in the old server's channel table.
     pub(super) async fn channels(&self, mut place: ListPosition) -> Result<(), Ending> {
         while let Some(mut channels) = self.source.next::<Channel>(&["cluster", "channels"], &mut place).await? {
             self.progress.there(What::Channels, channels.len());
@@ -29,7 +29,8 @@ impl Run {
         Ok(())
     }
 
-    /// Writes the rows of channels. Settings that the old server does not return (`large`, `send_ban`, `allow_stranger`) stay as they are here.
+    /// Writes the rows of channels. Settings that the old server does not return (`large`, `send_ban`, `allow_stranger`) keep their current values on
+    /// this server.
     pub(super) async fn put_channels(&self, channels: &[Channel]) -> Result<(), Ending> {
         let key = |channel: &Channel| pb::RowKey {
             table: pb::Table::ChannelInfo.into(),
@@ -64,7 +65,8 @@ impl Run {
         Ok(())
     }
 
-    /// Imports the members, the deny list and the allow list of a channel, once in each run. Lists of a person are imported with the user.
+    /// Imports the members, the deny list and the allow list of a channel, at most once per run. The lists of a person channel are imported with the
+    /// user.
     pub(super) async fn lists(&self, id: String, kind: u8) -> Result<(), Ending> {
         let channel = pb::ChannelRef { id: base_id(&id).to_owned(), r#type: kind.into() };
         if ChannelType(kind) == ChannelType::PERSON {
@@ -84,7 +86,8 @@ impl Run {
         Ok(())
     }
 
-    /// Imports channels that have messages but may have no row: pairs of users, and channels for which the old server has only lists.
+    /// Imports channels that have messages but may have no row in the channel table: one-to-one chats (*pairs*), and channels for which the old
+    /// server stores only member lists.
     pub(super) async fn pairs(&self, node: u64, mut place: ListPosition) -> Result<(), Ending> {
         let node = node.to_string();
         let path = ["cluster", "nodes", &*node, "channels"];
@@ -101,7 +104,7 @@ impl Run {
         Ok(())
     }
 
-    /// Creates conversations that result from messages or commands. Members are already imported.
+    /// Creates the conversations that a channel's messages or commands imply. The channel's members must already be imported.
     pub(super) async fn pair(&self, log: Log) -> Result<(), Ending> {
         let kind = ChannelType(log.channel_type);
         let Some(id) = internal(&log.channel_id, log.channel_type) else { return Ok(()) };
@@ -112,8 +115,8 @@ impl Run {
         self.persons(&users).await?;
         let channel = pb::ChannelRef { id: base_id(&id).to_owned(), r#type: kind.0.into() };
         let are_commands = channel.id != id;
-        // COMPAT: the original keeps new conversations of pairs, and those for commands, in memory at first, and stores 100 of them per
-        // minute. The stored ones are already imported. The others are created here, with nothing read.
+        // COMPAT: the original keeps new one-to-one and command conversations in memory at first, and stores only 100 of them per minute. The stored
+        // ones are already imported. This creates the rest, with all messages unread.
         let newest = if are_commands { log.last_message_seq } else { 0 };
         let print = Print::new("conversations of", &id, kind.0.into(), &newest.to_string());
         let is_new = log.last_message_seq > 0 && kind != ChannelType::LIVE && !self.prints.is_same(print);
@@ -135,7 +138,7 @@ impl Run {
     }
 }
 
-/// Whether the channel has users that the id of its log does not name.
+/// Whether the channel has a member list. Person and agent channels have none: their id contains both users.
 fn has_members(log: &Log) -> bool {
     !matches!(ChannelType(log.channel_type), ChannelType::PERSON | ChannelType::AGENT)
 }

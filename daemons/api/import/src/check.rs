@@ -1,4 +1,4 @@
-//! Last phase of a run: compares the imported data with the old server, and opens all channels.
+//! Last phase of a run: compares the imported data with the old server, and opens all channels for writing.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -26,10 +26,10 @@ const UNREAD: &str = "unread messages differ";
 pub(super) const LACKS: &str = "messages that the old server names and does not give";
 const MEMBERS: &str = "members are missing";
 const TOKENS: &str = "tokens are missing";
-/// Reasons for left-out data that mean a fault. A run with one of them ends with the exit code `Incomplete`.
+/// Reasons for skipped data that count as errors. A run that reports one of them ends with the exit code `Incomplete`.
 pub(super) const DIFFERENCES: [&str; 4] = [UNREAD, LACKS, MEMBERS, TOKENS];
 
-/// Up to this number of members, this node counts exactly.
+/// This node's member counts are exact only up to this number.
 const COUNTED_MAX: u64 = 1_000;
 
 /// Reads conversations of this node in the way that clients do.
@@ -59,7 +59,8 @@ struct Stand {
 type Stands = BTreeMap<Name, Stand>;
 
 impl Run {
-    /// Compares all data during the first run, then opens all channels. With `hold` it closes all of them instead.
+    /// Opens all channels for writing, or closes all of them if `hold` is set. The first run compares all data before that. Finally checks the unread
+    /// counts of a sample of users.
     pub(super) async fn check(&self) -> Result<(), Ending> {
         // After the first run, users may have moved to this server and changed data here.
         let is_first = !self.saved.lock().whole;
@@ -197,9 +198,10 @@ impl Run {
     }
 }
 
-/// Finds a channel in which the read messages of a user differ from the old server. Channels with newer messages are skipped. Fewer messages may
-/// be unread here, because deleted and skipped messages do not count. During the first import (`is_first`) no user can have read more here, so
-/// this is a difference too.
+/// Finds a channel in which the read messages of a user differ from the old server. Skips channels whose newest message differs between the servers.
+///
+/// A lower read position on this server is always a difference. During the first import (`is_first`), so is a higher read position or a higher unread
+/// count. A lower unread count is allowed, because deleted and skipped messages are not counted.
 fn differs<'a>(there: &'a Stands, here: &Stands, is_first: bool) -> Option<&'a Name> {
     let is_other = |(name, there): &(&Name, &Stand)| {
         let says_other = |here: &Stand| here.read < there.read || is_first && (here.read > there.read || here.unread > there.unread);

@@ -1,10 +1,10 @@
 //! Imports the data of an original WuKongIM v2 (`docs/moving-in.md`). The import reads the HTTP routes of the old server, which stays in service.
 //!
-//! | Part | What is there |
+//! | Part | Purpose |
 //! |---|---|
-//! | [`service`] | starts, follows and ends runs |
+//! | [`service`] | starts and stops runs, and reports their progress |
 //! | [`look`], [`address`] | the address that the operator has typed, and its first check |
-//! | [`run`] | the phases of a run in their order, with its state [`saved`] for the next process |
+//! | [`run`] | runs the phases in order; [`saved`] stores the state, so that a run continues after a restart |
 //! | [`people`], [`channels`] with [`lists`], [`messages`] with [`transfer`], [`check`] | the phases |
 //! | [`news`], [`changes`] | a later run, which reads only changes |
 //! | [`source`] with [`turns`], [`answers`], [`record`] | requests to the old server, and its answers |

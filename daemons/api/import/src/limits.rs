@@ -1,4 +1,4 @@
-//! Bounds of the import.
+//! Limits of the import.
 
 use std::time::Duration;
 
@@ -8,15 +8,15 @@ pub const IMPORT_PARALLEL: usize = 8;
 pub const IMPORT_PARALLEL_MAX: usize = 64;
 /// Entries in one page of a list. The original keeps an iterator open for each entry until it has answered.
 pub const IMPORT_PAGE: usize = 1_000;
-/// Largest answer to an import, except for messages. All members of a channel come in one answer. Unit: bytes.
+/// Largest answer of the old server, except for messages. All members of a channel come in one answer. Unit: bytes.
 pub const IMPORT_ANSWER_BYTES_MAX: usize = 128 << 20;
 /// Largest answer with messages. After a larger one, the import asks for fewer messages. Unit: bytes.
 pub const IMPORT_MESSAGES_BYTES_MAX: usize = 16 << 20;
 /// Messages in the first request for a channel. Source: `docs/protocol/http.md` §7.
 pub const IMPORT_MESSAGES: usize = 500;
-/// Largest number of messages in one request, see [`IMPORT_MESSAGES`].
+/// Largest number of messages in one request. The number starts at [`IMPORT_MESSAGES`] and doubles with each request.
 pub const IMPORT_MESSAGES_MAX: usize = 10_000;
-/// Messages in one request to the cluster, which refuses more.
+/// Maximum number of messages in one request to the cluster. The cluster refuses larger requests.
 pub const IMPORT_BATCH_MESSAGES: usize = 256;
 /// Bytes of the messages in one request to the cluster, see [`IMPORT_BATCH_MESSAGES`]. Unit: bytes.
 pub const IMPORT_BATCH_BYTES: usize = 512 << 10;
@@ -32,14 +32,14 @@ pub const IMPORT_PATIENCE: Duration = Duration::from_secs(600);
 pub const IMPORT_PAUSE_MIN: Duration = Duration::from_secs(1);
 /// Longest pause before a request is retried.
 pub const IMPORT_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// Attempts of a request that fails while other requests succeed.
+/// A request is given up after this many attempts if other requests succeed meanwhile.
 pub const IMPORT_ATTEMPTS: u32 = 5;
-/// Changes since the last import that are applied one by one. If there are more, everything is compared.
+/// Maximum number of changes that a later run applies one by one. If there are more, the run compares all data.
 pub const IMPORT_CHANGES_MAX: usize = 100_000;
-/// Messages since the last import that are looked up by their ids. If there are more, all channels are asked for their last messages.
+/// Maximum number of new messages that a later run finds by scanning message ids. If there are more, all channels are asked for their last messages.
 pub const IMPORT_YOUNG_MAX: usize = 10_000;
-/// Messages in one answer about new messages. The original reads eight times as many, and a page of 1,000 takes it five times as long as five pages
-/// of 200.
+/// Page size of the scan for new messages. Large pages are slow: the original reads eight times as many messages as it returns, and one page of 1,000
+/// takes five times as long as five pages of 200 together.
 pub const IMPORT_YOUNG_PAGE: usize = 200;
-/// Users whose unread messages are compared at the end of an import.
+/// Number of users whose unread counts are compared at the end of an import.
 pub const IMPORT_CHECKED_USERS: usize = 100;

@@ -1,5 +1,6 @@
-//! Members of channels whose ids cannot be part of a path on the old server. It takes a slash in an id as a separator, and a node that
-//! forwards a request does not encode the id again. So the members are read from its logs, which name each added and removed member.
+//! Reads the member lists of channels whose ids cannot be used in a URL path on the old server. That server treats a slash in an id as a path
+//! separator, and its nodes do not re-encode the id when they forward a request. So these lists are rebuilt from the old server's logs, which record
+//! each added and removed member.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -8,11 +9,11 @@ use serde::Deserialize;
 use super::changes::Entry;
 use super::run::{Ending, Run};
 
-/// All lists, by channel, type and name.
+/// All lists, by channel id, channel type and list name.
 #[derive(Debug, Default)]
 pub(super) struct Lists(HashMap<(String, u8, &'static str), BTreeSet<String>>);
 
-/// Fields of the data in entries.
+/// Parsed form of `Entry::data`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Content {
@@ -22,7 +23,7 @@ struct Content {
 }
 
 impl Lists {
-    /// Applies an entry to the lists, if its channel `is_wanted`.
+    /// Applies a log entry to the lists, if `is_wanted` accepts the entry's channel id.
     fn follow(&mut self, entry: &Entry, is_wanted: impl Fn(&str) -> bool) {
         let name = match entry.cmd.trim_start_matches("CMD") {
             "AddSubscribers" | "RemoveSubscribers" | "RemoveAllSubscriber" => "subscribers",
@@ -99,6 +100,6 @@ mod tests {
         }
         let of = |name| lists.0.get(&("a/b".to_owned(), 2, name)).map(|list| list.iter().map(String::as_str).collect::<Vec<_>>());
         assert_eq!((of("subscribers"), of("denylist"), of("allowlist")), (Some(vec!["ben", "dan"]), Some(vec![]), None));
-        assert_eq!(lists.0.len(), 2, "the others can be asked for");
+        assert_eq!(lists.0.len(), 2, "ids without a slash are not tracked");
     }
 }

@@ -1,4 +1,5 @@
-//! First check of an address: is it the HTTP API of an original, and can it be read? The operator waits for the answer, which says what to do.
+//! First check of an address: is it the HTTP API of an original WuKongIM server, and can it be read? The operator waits for the result, and an error
+//! tells them what to do.
 
 use reqwest::Url;
 use serde::Deserialize;
@@ -24,7 +25,7 @@ struct Varz {
 /// Result of the first check.
 #[derive(Debug)]
 pub(super) struct SourceNodes {
-    /// Nodes of the old cluster that run.
+    /// Nodes of the old cluster that are online.
     pub(super) nodes: Vec<u64>,
     /// Texts for the operator.
     pub(super) warnings: Vec<String>,
@@ -36,13 +37,12 @@ pub(super) async fn look(source: &Source, url: &Url, me: NodeId) -> Result<Sourc
     let nodes = match source.get::<ListPage<Node>>(&["cluster", "nodes"], &[]).await {
         Ok(nodes) if !nodes.data.is_empty() => nodes.data,
         Ok(_) => return Err((Exit::Usage, format!("{shown} names no nodes: {}", hint(url)))),
-        // The server with the pages for operators has this route too, and asks for a password. It
-        // is recognised by its metrics, which need no password.
+        // The old server's web console has this route too, and also answers 401. Only the console serves `/metrics` as plain text without a password,
+        // so that route tells them apart.
         Err(SourceError::Token) => match source.get::<Value>(&["metrics"], &[]).await {
             Err(SourceError::Strange(..)) => return Err(manager(url)),
             _ => {
-                let text =
-                    "the old server wants its `managerToken`, which is missing or another one: give it with --token or in WK_IMPORT_TOKEN";
+                let text = "the old server wants its `managerToken`, which is missing or wrong: give it with --token or in WK_IMPORT_TOKEN";
                 return Err((Exit::Denied, text.to_owned()));
             }
         },
@@ -59,7 +59,7 @@ pub(super) async fn look(source: &Source, url: &Url, me: NodeId) -> Result<Sourc
     }
     let version = source.get::<Varz>(&["varz"], &[]).await.unwrap_or_default().version;
     if version.starts_with("0.") || version == env!("CARGO_PKG_VERSION") {
-        return Err((Exit::Usage, format!("{shown} runs this server already, release {version}: name the address of the old one")));
+        return Err((Exit::Usage, format!("{shown} runs this server already, release {version}: give the address of the old server")));
     }
     let ids: Vec<u64> = nodes.iter().map(|node| node.id).collect();
     let online: Vec<u64> = nodes.iter().filter(|node| node.online == 1).map(|node| node.id).collect();
@@ -83,7 +83,7 @@ fn warnings(ids: &[u64], me: NodeId, ahead_ms: i64) -> Vec<String> {
         ));
     }
     if ahead_ms > AHEAD_MS_MAX {
-        warnings.push(format!("the clock of the old server is {} s ahead of this one: set both by the same source", ahead_ms / 1000));
+        warnings.push(format!("the clock of the old server is {} s ahead of this one: set both by NTP", ahead_ms / 1000));
     }
     warnings
 }

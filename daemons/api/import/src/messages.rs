@@ -19,7 +19,7 @@ use crate::limits::{IMPORT_MESSAGES, IMPORT_MESSAGES_MAX};
 
 const BOTH: &str = "channels in which both servers have messages of their own";
 
-/// A log on both servers.
+/// A channel's message log on the old server, together with the matching channel on this server.
 pub(super) struct Both {
     pub(super) old: Log,
     /// The channel on this server.
@@ -33,14 +33,14 @@ impl Both {
         Some(Self { channel: pb::ChannelRef { id, r#type: old.channel_type.into() }, old })
     }
 
-    /// Fingerprint that says: the old log is imported up to this sequence.
+    /// Fingerprint which records that the old log is imported up to this sequence.
     fn print(&self, seq: u64) -> Print {
         Print::new("log", &self.channel.id, self.channel.r#type.into(), &seq.to_string())
     }
 }
 
 impl Run {
-    /// Reads the next logs that this node of the old cluster leads, each with its head on this server.
+    /// Reads the next page of the logs whose leader is `node` in the old cluster. Returns each log together with its current end on this server.
     pub(super) async fn next_logs(&self, node: u64, place: &mut ListPosition) -> Result<Option<Vec<(Both, Head)>>, Ending> {
         let node = node.to_string();
         let path = ["cluster", "nodes", &*node, "channels"];
@@ -50,8 +50,8 @@ impl Run {
         Ok(Some(logs.into_iter().zip(heads).collect()))
     }
 
-    /// Closes logs with missing messages for writing, so that no new message is stored after a gap. A log stays open if its newest message
-    /// here is not in the old log.
+    /// Blocks writes to logs that still lack messages, so that no new message is stored after a gap. A log stays writable if its newest message on
+    /// this server is not in the old log.
     pub(super) async fn claim(&self, node: u64, mut place: ListPosition) -> Result<(), Ending> {
         while let Some(mut logs) = self.next_logs(node, &mut place).await? {
             let count = |logs: &[(Both, Head)]| logs.iter().map(|(log, _)| log.old.last_message_seq).sum::<u64>();
@@ -69,7 +69,7 @@ impl Run {
         Ok(())
     }
 
-    /// Closes all imported channels for writing, also those that are complete or have no messages yet.
+    /// Closes all imported channels for writing, including those that are complete or have no messages yet.
     pub(super) async fn close_all(&self) -> Result<(), Ending> {
         let nodes = self.saved.lock().nodes.clone();
         for node in nodes {
@@ -160,8 +160,9 @@ impl Run {
 
     /// Reads the messages of the old log that follow `read`. `None`: the old log has another message at this position.
     ///
-    /// COMPAT: the first message of each answer lacks its flags, so each request begins with a message that was already read. Two kinds of
-    /// messages are stored without flags: the first one of a log, and one that follows a message that is too large for an answer (id 0).
+    /// COMPAT: the first message of each answer lacks its flags, so each request begins with a message that was already read. That is not possible if
+    /// `read.id` is 0: at the start of a log, and after a message that was too large to read. In these two cases the next message is stored without
+    /// its flags.
     async fn page(&self, log: &Both, read: Head, limit: usize) -> Result<Option<Vec<Message>>, Ending> {
         if read.id == 0 {
             return Ok(Some(self.old_messages(&log.old, read.seq + 1, limit).await?));

@@ -1,4 +1,5 @@
-//! Later run: imports only changes that the logs of the old server name, and messages that are newer than the last run.
+//! Incremental import, used after the first run. Imports only the changes recorded in the old server's logs, and the messages sent since the last
+//! run.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +25,7 @@ use crate::limits::{IMPORT_YOUNG_MAX, IMPORT_YOUNG_PAGE};
 const OVERLAP_MS: i64 = 120_000;
 
 impl Run {
-    /// Imports the changes since the last run. False: the changes are not known, so everything has to be compared.
+    /// Imports the changes since the last run. Returns false if the changes cannot be determined, so that everything has to be compared.
     pub(super) async fn take_news(&self, slots: &[Slot], since: &Marks) -> Result<bool, Ending> {
         let Some(changes) = self.changes(slots, since).await? else { return Ok(false) };
         let logs = self.younger_logs(since.at_ms).await?;
@@ -119,7 +120,7 @@ impl Run {
         self.streams(&old, &messages).await
     }
 
-    /// Imports details that no list returns, from the whole logs.
+    /// Reads the old server's metadata logs from the start, to import channel flags and conversation deletions. No list route returns these.
     pub(super) async fn history(&self, slots: &[Slot]) -> Result<(), Ending> {
         each(slots.to_vec(), self.at_once, |slot| async move {
             let mut after = Marks::default().after(&slot);
@@ -139,7 +140,7 @@ impl Run {
         });
         let (keys, seqs): (Vec<_>, Vec<_>) = deleted.unzip();
         let kinds = self.ours.kinds(&keys).await?;
-        // A user who has left a channel may still have a conversation for its commands, with nothing to delete.
+        // Only chat conversations have messages to delete. A user who has left a channel may still have a command conversation for it.
         let chats = keys.into_iter().zip(seqs).zip(kinds).filter(|(_, kinds)| kinds & Kinds::Chat as i32 != 0);
         let deleted = chats.map(|((pb::ConversationKey { uid, channel }, seq), _)| {
             let (deleted, how) = (Some(seq), How::IfPresent.into());

@@ -1,7 +1,8 @@
-//! Access to this node for an import. A daemon may be replaced meanwhile, so calls are retried until they succeed or are refused for good.
+//! Reads and writes this node's data for an import. A daemon may restart during the import, so calls are retried until they succeed or are refused
+//! permanently.
 //!
-//! Rows are written to the cluster daemon directly, not through the workers that own them. The workers would react to a change, for example
-//! by creating conversations in which all messages are read. At the end of the import they drop their caches ([`Ours::forget`]).
+//! Rows are written to the cluster daemon directly, not through the workers that own them. The workers would react to a change, for example by
+//! creating conversations in which all messages are read. At the end of the import the workers drop their caches ([`Ours::forget`]).
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -23,7 +24,7 @@ use crate::limits::{IMPORT_COMMANDS, IMPORT_PARALLEL_MAX, IMPORT_PATIENCE};
 
 /// Shortest pause before a retry.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Longest wait for the end of an upgrade. A node accepts old messages 10 minutes after its upgrade.
+/// Longest wait for the end of an upgrade. A node starts to accept imported messages 10 minutes after its upgrade.
 const UPGRADE: Duration = Duration::from_secs(15 * 60);
 
 /// Failed call to this node.
@@ -33,15 +34,15 @@ pub(super) enum OursError {
     #[error("a disk of this node is nearly full")]
     Full,
     /// Retries have failed for [`IMPORT_PATIENCE`].
-    #[error("this node does not do it")]
+    #[error("requests to this node keep failing")]
     Silent(#[source] CallError),
     /// The refusal is permanent.
-    #[error("this node refuses")]
+    #[error("this node refuses the request")]
     Refused(#[source] CallError),
     #[error("a worker of this node does not answer")]
     Worker(#[source] OwnerError),
     /// The node was upgraded, and can still go back to the previous release.
-    #[error("this node takes old messages 10 minutes after its upgrade: look at `wkctl status`")]
+    #[error("this node cannot import until 10 minutes after its upgrade: look at `wkctl status`")]
     Older,
 }
 
@@ -69,7 +70,7 @@ impl Ours {
         Self { data, owners, progress }
     }
 
-    /// Waits until this node accepts old messages.
+    /// Waits until this node accepts imported messages.
     pub(super) async fn ready(&self) -> Result<(), OursError> {
         let first = Instant::now();
         self.data.ready().await;
@@ -77,9 +78,9 @@ impl Ours {
             if first.elapsed() > UPGRADE {
                 return Err(OursError::Older);
             }
-            self.progress.trouble("this node takes old messages 10 minutes after its upgrade".to_owned());
+            self.progress.trouble("this node cannot import until 10 minutes after its upgrade".to_owned());
             sleep(Duration::from_secs(1)).await;
-            // Any reply updates the features that the cluster allows.
+            // Any request will do: each reply updates the known feature level of the cluster.
             drop(self.logs(vec![pb::ChannelRef { id: "any".to_owned(), r#type: 2 }]).await);
         }
         self.progress.trouble(String::new());
@@ -112,7 +113,7 @@ impl Ours {
         Ok(self.lookup(queries).await?.into_iter().map(|answer| answer.value).collect())
     }
 
-    /// Reads the purpose of these conversations ([`pb::Kinds`]), in the same order; 0: the conversation does not exist.
+    /// Reads the kinds (chat, commands) of these conversations ([`pb::Kinds`]), in the same order; 0: the conversation does not exist.
     pub(super) async fn kinds(&self, keys: &[pb::ConversationKey]) -> Result<Vec<i32>, OursError> {
         let answers = self.lookup(keys.iter().cloned().map(pb::query::Of::Conversation).collect()).await?;
         Ok(answers.into_iter().map(|answer| answer.conversation.map_or(0, |row| row.kinds)).collect())
@@ -227,7 +228,7 @@ impl Ours {
         Ok(())
     }
 
-    /// Names the first logs that an import has closed for writing, at most `limit`. Reads all channels if there are none.
+    /// Returns the ids of up to `limit` channels that an import has closed for writing. If there are fewer, this scans all channels.
     pub(super) async fn closed(&self, limit: usize) -> Result<Vec<String>, OursError> {
         let (mut after, mut closed) = (Vec::new(), Vec::new());
         while closed.len() < limit {
@@ -289,7 +290,7 @@ impl Ours {
     }
 }
 
-/// Creates a request for a log that ends at `head`.
+/// Creates an import request that applies only if the log still ends at `head`.
 pub(super) fn after(channel: &pb::ChannelRef, head: Head) -> pb::ImportRequest {
     pb::ImportRequest {
         channel: Some(channel.clone()),

@@ -1,6 +1,6 @@
 //! Imports users: tokens, conversations, deny and allow lists.
 //!
-//! A user who never got a token has no row on the old server, so users are also found in the lists and pairs of channels ([`super::channels`]).
+//! A user who never got a token has no row on the old server, so users are also found in member lists and one-to-one chats ([`super::channels`]).
 
 use std::collections::HashSet;
 
@@ -32,7 +32,7 @@ const PATH: &str = "lists whose id has a slash, or %, ? or #: the old server can
 const REFUSED: &str = "lists that the old server does not give; the next run asks for them again";
 
 impl Run {
-    /// Imports all users with a row, and their data.
+    /// Imports all users in the old server's user table, and their data.
     pub(super) async fn users(&self, mut place: ListPosition) -> Result<(), Ending> {
         while let Some(mut users) = self.source.next::<User>(&["cluster", "users"], &mut place).await? {
             self.progress.there(What::Users, users.len());
@@ -78,7 +78,7 @@ impl Run {
         Ok(missing.into_iter().map(|user| user.uid.clone()).collect())
     }
 
-    /// Imports the data of these users, once in each run.
+    /// Imports the data of these users, at most once per run.
     pub(super) async fn persons(&self, uids: &[String]) -> Result<(), Ending> {
         let new = |uid: &&String| **uid != SYSTEM_UID && self.fits(uid) && self.is_new("person", uid);
         let uids: Vec<&String> = uids.iter().filter(new).collect();
@@ -130,8 +130,8 @@ impl Run {
         Ok(all)
     }
 
-    /// Reads conversations as the old server returns them to clients. `None`: it cannot return them. COMPAT: this includes a cluster with a
-    /// `managerToken`, because its nodes do not send the token to each other.
+    /// Reads conversations as the old server returns them to clients. `None`: it cannot return them. COMPAT: this is always the case for a cluster
+    /// with a `managerToken`, because its nodes do not send the token to each other.
     pub(super) async fn shown(&self, uid: &str) -> Result<Option<Vec<Shows>>, Ending> {
         if self.source.wants_token() && self.saved.lock().nodes.len() > 1 {
             return Ok(None);
@@ -163,7 +163,7 @@ impl Run {
         Ok(())
     }
 
-    /// Finds conversations that the old server has removed, because the user has left the group. It never removes the conversation of a pair.
+    /// Finds conversations that the old server has removed, because the user has left the group. It never removes a one-to-one conversation.
     async fn gone(&self, uid: &str, there: &[Conversation]) -> Result<Vec<pb::Command>, Ending> {
         let kept: HashSet<(u32, &str)> =
             there.iter().filter(|row| row.r#type == 0).map(|row| (row.channel_type.into(), &*row.channel_id)).collect();
@@ -213,7 +213,7 @@ impl Run {
         }
     }
 
-    /// Makes a list here equal to that of the old server, if it has changed there. `there`: `None` if the list is not known.
+    /// Replaces a list on this server with `there`, the old server's list, if that has changed since the last run. Does nothing if `there` is `None`.
     pub(super) async fn put_list(
         &self,
         what: What,
@@ -282,7 +282,7 @@ impl Run {
         Ok(())
     }
 
-    /// Imports system accounts, and users for whom plugins answer.
+    /// Imports system accounts, and the bindings of users to plugins.
     pub(super) async fn accounts(&self) -> Result<(), Ending> {
         let accounts = self.source.get::<Option<Vec<String>>>(&["user", "systemuids"], &[]).await?.unwrap_or_default();
         let plugins: Vec<Plugin> = known(self.source.get::<Option<Vec<Plugin>>>(&["plugins"], &[]).await)?;
@@ -290,7 +290,7 @@ impl Run {
             self.progress.left("programs of plugins: install them by hand, with `wkctl plugin install`", &format!("{no} {version}"));
         }
         let node = self.source.get::<Node>(&["cluster", "node"], &[]).await.map_or(0, |node| node.id).to_string();
-        // COMPAT: the nodes do not send the token to each other. With a token, only this node is therefore asked.
+        // COMPAT: the nodes do not send the token to each other. So if a token is set, ask only the node at the given address.
         let alone = [("node_id", &*node)];
         let query = if self.source.wants_token() { &alone[..] } else { &[] };
         let mut bound: Vec<Bound> = known(self.source.get::<Option<Vec<Bound>>>(&["plugin", "bind"], query).await)?;
@@ -338,8 +338,8 @@ pub(super) fn conversation(uid: &str, change: pb::ConversationChange) -> pb::Com
     pb::Command { routing_id: uid.to_owned(), change: Some(Change::Conversation(change)) }
 }
 
-/// Internal id of an old channel on this server. `None`: the id is not valid. The ids of a pair can differ, because the original does not sort
-/// two users with equal checksums.
+/// Converts a channel id of the old server to the internal id on this server. `None`: the id is not valid. The id of a one-to-one chat can change,
+/// because the original does not sort two uids that have equal checksums.
 pub(super) fn internal(id: &str, kind: u8) -> Option<String> {
     let (kind, base) = (ChannelType(kind), base_id(id));
     if kind != ChannelType::PERSON {
@@ -350,7 +350,8 @@ pub(super) fn internal(id: &str, kind: u8) -> Option<String> {
     Some(person_channel_id(a, b) + id.get(base.len()..).unwrap_or_default())
 }
 
-/// Change for the read position of a user. COMPAT: the original keeps rows of pairs that name only one user. They belong to no channel.
+/// Builds the command that sets a user's read position. COMPAT: the original has one-to-one conversations whose channel id contains only one user.
+/// They belong to no channel, so the result is `None`.
 fn position(uid: &str, row: &Conversation) -> Option<pb::Command> {
     let channel = pb::ChannelRef { id: base_id(&internal(&row.channel_id, row.channel_type)?).to_owned(), r#type: row.channel_type.into() };
     let seq = Some(u32::try_from(row.readed_to_msg_seq).unwrap_or(u32::MAX));
@@ -373,7 +374,7 @@ mod tests {
         assert_eq!(internal("bob@alice", 1).as_deref(), Some("bob@alice"));
         assert_eq!(internal("alice@bob____cmd", 1).as_deref(), Some("bob@alice____cmd"));
         assert_eq!((internal("alice", 1), internal("", 2), internal(&"x".repeat(513), 2)), (None, None, None));
-        assert_eq!(internal("ann@bot", 11).as_deref(), Some("ann@bot"), "of agents as it is");
+        assert_eq!(internal("ann@bot", 11).as_deref(), Some("ann@bot"), "the id of an agent channel is unchanged");
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Fingerprints of the old server's data at the last run. Data that has not changed there since then is not touched here. So an accidental
-//! run after the clients have moved reverts nothing.
+//! Fingerprints of the old server's data at the last run. A run skips data whose fingerprint has not changed. So an accidental run after the clients
+//! have moved to this server does not undo their changes.
 //!
 //! The file is a list of pairs: 8 bytes for the name and 8 bytes for the content. The last pair of each name counts.
 
@@ -38,7 +38,7 @@ impl Print {
 }
 
 impl Prints {
-    /// Reads the fingerprints in a folder. The rest of an interrupted write is ignored.
+    /// Reads the fingerprints in a folder. A partial pair left by an interrupted write is ignored.
     pub(super) fn open(folder: &Path) -> io::Result<Self> {
         let path = folder.join("prints");
         let mut bytes = Vec::new();
@@ -49,7 +49,7 @@ impl Prints {
         }
         let number = |pair: &[u8], at: usize| pair.get(at..at + 8).and_then(|part| part.try_into().ok()).map_or(0, u64::from_le_bytes);
         let known: HashMap<u64, u64> = bytes.chunks_exact(PAIR).map(|pair| (number(pair, 0), number(pair, 8))).collect();
-        // Rewrite the file without replaced pairs, and without the rest of an interrupted write.
+        // Rewrite the file without replaced pairs, and without a partial pair at its end.
         let new = path.with_extension("new");
         let mut file = OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&new)?;
         let pairs: Vec<u8> = known.iter().flat_map(|(name, content)| pair(*name, *content)).collect();

@@ -1,4 +1,4 @@
-//! Progress of a run, for `wkctl import`. When another process continues the run, it continues these numbers too.
+//! Progress of a run, for `wkctl import`. The counters are saved with the run, so they survive a restart.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use wk_types::hash::hash_payload;
 
 /// Maximum number of examples for each kind of data that is left out.
 const EXAMPLES: usize = 5;
-/// Objects that are left out count once each, up to this number of objects. Further ones may count repeatedly.
+/// Maximum number of skipped objects that are remembered in order to count each only once. Further objects may be counted repeatedly.
 const LEFT_MAX: usize = 100_000;
 
-/// Kinds of imported data, in the order of the table.
+/// Kinds of imported data, in the order in which `wkctl import` lists them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum What {
     Users,
@@ -27,7 +27,7 @@ pub(super) enum What {
     SystemAccounts,
     PluginUsers,
     Messages,
-    /// Messages that limits of this node will soon delete.
+    /// Messages that the retention limits of this node will soon delete.
     OverLimit,
     Streams,
 }
@@ -93,7 +93,7 @@ impl Progress {
         self.state.lock().clone()
     }
 
-    /// Starts a phase with `all` items (0: not known). A phase never starts twice: work that the last phase repeats belongs to the last phase.
+    /// Starts a phase with `all` items (0: not known). Phases only move forward: when the final check repeats earlier work, the phase stays `Check`.
     pub(super) fn begin(&self, phase: ImportPhase, all: u64) {
         let mut state = self.state.lock();
         if phase > state.phase() {
@@ -109,7 +109,7 @@ impl Progress {
         self.state.lock().done += u64::try_from(count).unwrap_or(0);
     }
 
-    /// Counts data on the old server. The last phase reads the same data again, which does not count.
+    /// Counts data on the old server. Does nothing in the `Check` phase, which reads the same data again.
     pub(super) fn there(&self, what: What, count: usize) {
         if self.state.lock().phase() != ImportPhase::Check {
             self.row(what, |row| row.there += u64::try_from(count).unwrap_or(0));
@@ -121,7 +121,7 @@ impl Progress {
         self.state.lock().rows.iter().find(|row| row.what == what.name()).map_or(0, |row| row.there)
     }
 
-    /// Counts written data. `replaced`: how many of them had another value here.
+    /// Counts written objects. `replaced`: how many of them had a different value on this server.
     pub(super) fn taken(&self, what: What, count: usize, replaced: usize) {
         self.row(what, |row| {
             row.taken += u64::try_from(count).unwrap_or(0);

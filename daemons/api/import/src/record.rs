@@ -1,4 +1,4 @@
-//! Converts old messages, and the results of their events, to the form in which this server stores them.
+//! Converts old messages, and the state of their streams, to the form in which this server stores them.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -14,7 +14,7 @@ use super::answers;
 
 /// Key of `stream.finish`.
 const FINISH: &str = "__finish__";
-/// Writer of the events of an imported stream. No incarnation of a worker has this number.
+/// Writer id for the events of imported streams. Workers use their incarnation number as writer id, and that is never 1.
 const WRITER: u64 = 1;
 
 /// Reason why a message cannot be imported.
@@ -65,8 +65,8 @@ pub(super) fn put(out: &mut BytesMut, old: &answers::Message) -> Result<(), Unfi
     Ok(())
 }
 
-/// Converts the results of a message's events. `None`: it has no events. `channel`: channel of the stream, never a command log. `revision`:
-/// revision of the events that are stored here.
+/// Converts the state of a stream message. Returns `None` if the message has no events. `channel` is the stream's channel, never its command channel.
+/// `revision` is the revision of the events that this server has stored so far.
 pub(super) fn events(old: &answers::Message, channel: &pb::ChannelRef, revision: u64) -> Option<pb::EventsChange> {
     let meta = &old.event_meta;
     let mut keys: Vec<pb::EventKey> = meta.events.iter().take(STREAM_KEYS_MAX - 1).map(key).collect();

@@ -1,4 +1,4 @@
-//! Estimates how many of the old messages will be deleted by limits of this node.
+//! Estimates how many of the old messages will be deleted by the retention limits of this node.
 
 use wk_config::Retention;
 

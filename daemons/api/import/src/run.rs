@@ -1,7 +1,7 @@
-//! One run: its parts in their order, and the position from which the next process continues.
+//! Executes the parts of an import run in order, and saves the position, so that the run continues after a restart.
 //!
-//! Each part reads one list of the old server, newest entries first, and can be repeated. Conversations come before lists and messages.
-//! Otherwise this node could create conversations in which all messages are read.
+//! Each part reads one list of the old server, newest entries first, and can be repeated. Conversations are imported before member lists and
+//! messages. Otherwise this node could create conversations in which all messages are read.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -66,7 +66,7 @@ impl Ending {
                 format!("{text}; an import reads an original WuKongIM of the releases 2.2")
             }
             _ => format!(
-                "{text}; the same command goes on where this run has ended. Until then channels that lack messages take no new ones: `wkctl import --stop` opens them"
+                "{text}; run the same command again to continue. Until then, incomplete channels accept no new messages: `wkctl import --stop` opens them"
             ),
         }
     }
@@ -75,14 +75,14 @@ impl Ending {
 /// A part of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Part {
-    /// Closes channels that lack messages here, if this node of the old cluster leads their logs.
+    /// Blocks writes to channels that still lack messages. Covers the channels whose leader is the given node of the old cluster.
     Claim(u64),
     Users,
     Devices,
     /// System accounts and users with plugins.
     Accounts,
     Channels,
-    /// Lists of channels without a row, and the conversations of pairs.
+    /// Member lists of channels that have no row in the channel table, and one-to-one conversations.
     Pairs(u64),
     /// Data that only the logs of the old server have.
     Details,
@@ -119,7 +119,7 @@ pub(super) struct Run {
     pub(super) hold: bool,
     /// Maximum number of users, channels and logs that are imported in parallel.
     pub(super) at_once: usize,
-    /// Limits of this node.
+    /// Retention limits of this node.
     pub(super) retention: Retention,
     pub(super) folder: Folder,
     /// Held until the last write to the folder has ended.
@@ -129,7 +129,7 @@ pub(super) struct Run {
     pub(super) seen: Mutex<HashSet<u64>>,
     /// Channels and persons whose deny and allow lists have to be requested; `None`: all of them.
     pub(super) listed: Mutex<Option<HashSet<u64>>>,
-    /// Lists that cannot be requested, read from the logs as soon as one of them is needed.
+    /// Member lists that cannot be requested by id. All of them are rebuilt from the old server's logs when the first one is needed.
     pub(super) lists: tokio::sync::Mutex<Option<Option<Lists>>>,
     /// Time that the old server needs to return the conversations of one user.
     pub(super) one_takes: Mutex<Duration>,

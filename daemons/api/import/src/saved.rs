@@ -1,4 +1,4 @@
-//! Saved state of a run, for the next process: `<data>/api/import/run`. Only the user of the node can read this file.
+//! Saved state of a run, for the next process: `<data>/api/import/run`. Only the system user that runs the node can read this file.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -27,7 +27,7 @@ pub(super) struct Saved {
     pub(super) nodes: Vec<u64>,
     /// Number of finished parts.
     pub(super) parts: usize,
-    /// Position in the next part: entries down to this time are finished. Unit: ns since 1970; 0: the part has not begun.
+    /// Position in the next part: entries created at or after this time are finished. Unit: ns since 1970; 0: the part has not begun.
     pub(super) created_at: i64,
     /// Number of messages that are missing here.
     pub(super) missing: u64,
@@ -35,7 +35,7 @@ pub(super) struct Saved {
     pub(super) marks: Marks,
     /// Positions of the old server's logs when this run began.
     pub(super) next: Marks,
-    /// The old server has refused a request. The logs would not name its data again, so the next run compares everything.
+    /// The old server has refused a request. An incremental run would not request that data again, so the next run compares everything.
     pub(super) refused: bool,
     /// A run was completed, so users may have moved to this server.
     pub(super) whole: bool,

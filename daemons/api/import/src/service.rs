@@ -1,4 +1,4 @@
-//! `wk.api.v1.Import`: starts, follows and ends runs, for `wkctl import`.
+//! `wk.api.v1.Import`: starts and stops import runs and reports their progress, for `wkctl import`.
 
 use std::io;
 use std::path::Path;
@@ -35,9 +35,9 @@ use crate::limits::{IMPORT_FIRST_PATIENCE, IMPORT_PARALLEL, IMPORT_PARALLEL_MAX}
 
 /// Interval between attempts to lock the folder, while the previous process still uses it.
 const LOCK_EVERY: Duration = Duration::from_millis(500);
-/// Maximum number of closed channels that are named to operators.
+/// Maximum number of closed channels that the notice in `wkctl status` lists.
 const CLOSED_NAMED: usize = 3;
-/// Timeout for the end of a run that was stopped.
+/// Maximum wait for a run to end after it was told to stop.
 const STOP_WITHIN: Duration = Duration::from_secs(10);
 
 /// Dependencies of the service.
@@ -50,11 +50,11 @@ pub struct ImportParts {
     pub me: NodeId,
     /// Further advice for operators who import data.
     pub advice: Option<String>,
-    /// Limits of this node, which also delete imported messages.
+    /// Retention limits of this node, which also delete imported messages.
     pub retention: Retention,
     /// Sets the notice of the import in `wkctl status`.
     pub notice: Arc<dyn Fn(Option<String>) + Send + Sync>,
-    /// Threads that do the work, because the thread of the sockets must not be blocked.
+    /// Threads that do the work, because the thread that serves the sockets must not be blocked.
     pub threads: Threads,
 }
 
@@ -78,7 +78,7 @@ struct Shared {
     parts: ImportParts,
     folder: Folder,
     current: Mutex<Current>,
-    /// Number of starts and stops. After a change, an earlier search for closed channels is out of date.
+    /// Number of starts and stops. If it changes during a search for closed channels, the result is out of date.
     changes: AtomicU64,
     /// Held during a start or a stop, so that they never run in parallel.
     turn: tokio::sync::Mutex<()>,
@@ -120,14 +120,14 @@ impl Imports {
         }
         match self.0.folder.read() {
             Some(saved) if saved.state.end.is_none() => {
-                tracing::info!(address = saved.state.address, "import goes on");
+                tracing::info!(address = saved.state.address, "import is resumed");
                 let progress = Progress::of(saved.state.clone());
                 return self.begin(saved, progress);
             }
             Some(saved) => *self.0.current.lock() = Current { progress: Progress::of(saved.state), address: saved.address, stop: None },
             None => {}
         }
-        // A restored backup can have closed channels without the folder of the import.
+        // A restored backup can contain channels that are closed for writing, even if the import folder is missing.
         let imports = self.clone();
         self.0.tasks.spawn(async move { imports.0.stop.run_until_cancelled(imports.tell_closed()).await });
     }
@@ -210,7 +210,7 @@ impl Shared {
             let read = move || Prints::open(folder.path()).map(|prints| (prints, folder.read()));
             tokio::task::spawn_blocking(read).await.map_err(io::Error::other)??
         };
-        // The previous process has continued the run while this one waited for the lock.
+        // The previous process may have continued the run while this one waited for the lock.
         let saved = later.filter(|later| later.state.run == saved.state.run).unwrap_or(saved);
         progress.replace(saved.state.clone());
         if saved.state.end.is_some() {
@@ -266,7 +266,7 @@ impl Shared {
             folder.write(&Saved { token: String::new(), state, ..saved })
         });
         if let Ok(Err(err)) = written.await {
-            tracing::warn!(%err, "the end of the import is not written: the next process goes on with it");
+            tracing::warn!(%err, "cannot save that the import has ended: the next api process will resume it");
         }
     }
 
@@ -277,7 +277,7 @@ impl Shared {
         let source = Source::new(url.clone(), token, 1, Progress::default()).map_err(|err| (Exit::Usage, err.to_string()))?;
         let mut found = look(&source.with_patience(IMPORT_FIRST_PATIENCE), &url, self.parts.me).await?;
         if self.parts.retention != Retention::default() {
-            let text = "`retention` of this server holds for old messages too: what is over a limit goes after the import";
+            let text = "`retention` of this server also applies to old messages: those over a limit are deleted after the import";
             found.warnings.push(text.to_owned());
         }
         found.warnings.extend(self.parts.advice.clone());
@@ -318,7 +318,7 @@ impl Import for Imports {
             let state = progress.state();
             let is_same = address::read(&request.address).is_ok_and(|url| url.as_str() == address) && state.dry_run == request.dry_run;
             if !is_same {
-                let text = format!("an import from {} goes on: `wkctl import --stop` ends it", state.address);
+                let text = format!("an import from {} is running: `wkctl import --stop` ends it", state.address);
                 return refused((Exit::Temporary, text));
             }
             return Ok(Response::new(pb::StartImportReply { refused: None, state: Some(state) }));

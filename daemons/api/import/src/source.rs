@@ -1,5 +1,5 @@
-//! Requests to the old server. A failed request is retried, and fewer requests run in parallel. If the server does not answer for
-//! [`IMPORT_PATIENCE`], the run ends.
+//! Requests to the old server. A failed request is retried, and each failure lowers the number of parallel requests. If the server does not answer
+//! for [`IMPORT_PATIENCE`], the run ends.
 
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ pub(super) enum SourceError {
     #[error("the answer to {0} is too large")]
     TooLarge(String),
     /// The server returns the same part of a list for every position.
-    #[error("the old server repeats a part of {0}, which has no end so: is there a cache in front of it?")]
+    #[error("the old server repeats a part of {0} endlessly: is there a cache in front of it?")]
     Repeats(String),
     /// The answer has another form than expected.
     #[error("the answer to {0} is not that of an original 2.2: {1}")]
@@ -120,7 +120,7 @@ impl Source {
         Ok(Self { client, base, token, turns, heard, ahead_ms: Mutex::default(), patience: IMPORT_PATIENCE, progress })
     }
 
-    /// Sets another timeout, for when an operator waits for the answer.
+    /// Sets how long requests are retried. Used to fail early while an operator waits for the answer.
     pub(super) fn with_patience(self, patience: Duration) -> Self {
         Self { patience, ..self }
     }
@@ -130,7 +130,7 @@ impl Source {
         !self.token.is_empty()
     }
 
-    /// Milliseconds by which its clock is ahead of ours, exact to a second.
+    /// Milliseconds by which the old server's clock is ahead of ours, accurate to a second.
     pub(super) fn ahead_ms(&self) -> i64 {
         *self.ahead_ms.lock()
     }
@@ -246,7 +246,7 @@ impl Source {
         without_secrets(to.as_str()).strip_suffix(route).map(str::to_owned)
     }
 
-    /// Reads the next part of a list that begins with the newest entry. `None`: the list has ended. `place`: end of the previous part.
+    /// Reads the next part of a list that is sorted newest first. `None`: the list has ended. `place`: end of the previous part.
     pub(super) async fn next<T: Listed + DeserializeOwned + Send + 'static>(
         &self,
         path: &[&str],
@@ -288,8 +288,8 @@ impl ListPosition {
         Self { created_at, passes: true, ..Self::default() }
     }
 
-    /// Time before which the next part begins; 0: this is the first part. Entries with the same time may be in two parts, so entries with the
-    /// last time are requested once more.
+    /// Value for `offset_created_at`: the next part has only entries older than this; 0 for the first part. Entries with equal times may be split
+    /// over two parts, so the time of the last entry is included once more.
     fn from(&self) -> i64 {
         if self.created_at == 0 { 0 } else { self.created_at + i64::from(!self.passes) }
     }
@@ -371,7 +371,7 @@ mod tests {
         assert_eq!(uids(place.follow(page(&[("a", 9), ("b", 7)], 1))), ["a", "b"]);
         assert_eq!((place.created_at, place.passes), (7, false));
         assert_eq!(uids(place.follow(page(&[("b", 7), ("c", 7)], 1))), ["c"]);
-        assert!(place.follow(page(&[("b", 7), ("c", 7)], 1)).is_none() && place.passes && !place.ended, "behind that moment next");
+        assert!(place.follow(page(&[("b", 7), ("c", 7)], 1)).is_none() && place.passes && !place.ended, "the next request skips that time");
         assert_eq!(uids(place.follow(page(&[("d", 5)], 0))), ["d"]);
         assert!(place.ended);
     }

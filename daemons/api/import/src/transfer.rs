@@ -20,8 +20,8 @@ use super::record;
 use super::run::{Ending, Run, each};
 use crate::limits::{IMPORT_BATCH_BYTES, IMPORT_BATCH_MESSAGES, IMPORT_MESSAGES_BYTES_MAX, IMPORT_PAGE};
 
-const STREAMS: &str = "what the events of streams have come to, where it is more than this server takes (1 MiB)";
-/// Pause before a log that has changed during the import is read again.
+const STREAMS: &str = "stream contents that are larger than this server accepts (1 MiB)";
+/// If a log has changed during the import, it is read again after this pause.
 const AGAIN: Duration = Duration::from_millis(100);
 
 impl Run {
@@ -51,8 +51,8 @@ impl Run {
         Ok(messages)
     }
 
-    /// Reads the commands to a pair of users. The route of [`Run::old_messages`] sorts the two users, so it cannot name this log. This
-    /// route returns no flags.
+    /// Reads the command messages of a one-to-one chat. `/channel/messagesync`, which [`Run::old_messages`] uses, cannot address this log because it
+    /// sorts the two uids. The route used here returns no flags.
     async fn commands(&self, old: &Log, from: u64, limit: usize) -> Result<Vec<Message>, Ending> {
         let limit = limit.min(IMPORT_PAGE).to_string();
         let from = (from - 1).to_string();
@@ -64,8 +64,8 @@ impl Run {
         Ok(messages)
     }
 
-    /// Stores messages after `head`. Returns the new end of the log, and false if another process has written to it. `is_last`: opens the
-    /// log for writing afterwards, unless the operator has asked to keep channels closed.
+    /// Stores messages after `head`. Returns the new end of the log, and whether all messages were handled (false if another process has written to
+    /// the log). If `is_last` is set, the log is then opened for writing, unless the operator has asked to keep channels closed.
     pub(super) async fn take(&self, log: &Both, mut head: Head, messages: &[Message], is_last: bool) -> Result<(Head, bool), Ending> {
         self.streams(&log.old, messages).await?;
         let mut rest = messages;
@@ -111,7 +111,7 @@ impl Run {
         Ok((head, true))
     }
 
-    /// Stores the results of stream events, before their messages.
+    /// Stores the state of the streams among `messages`. Call this before the messages are stored.
     pub(super) async fn streams(&self, old: &Log, messages: &[Message]) -> Result<(), Ending> {
         let is_stream = |message: &&Message| message.setting & SETTING_STREAM != 0 && !message.client_msg_no.is_empty();
         let streams: Vec<&Message> = messages.iter().filter(is_stream).collect();
@@ -131,7 +131,7 @@ impl Run {
             }
             let mut commands = vec![pb::Command { routing_id: channel.id.clone(), change: Some(Change::Events(change)) }];
             if !is_over {
-                // With this row, later events of the stream find their message, although they name neither sender nor message.
+                // Later events of the stream contain neither the sender nor the message id. They look both up in this row.
                 let from_uid = if message.from_uid.is_empty() { SYSTEM_UID } else { &message.from_uid };
                 let row = pb::StreamRow { channel: Some(channel.clone()), from_uid: from_uid.to_owned(), message_id: message.message_id };
                 commands.push(row.put(&message.client_msg_no));
@@ -145,7 +145,7 @@ impl Run {
         Ok(())
     }
 
-    /// Imports streams once more that had not ended when their messages were imported. They may have grown without a new message.
+    /// Re-imports the streams that had not ended when their messages were imported. They may have grown without a new message.
     pub(super) async fn open_streams(&self) -> Result<(), Ending> {
         let open = std::mem::take(&mut self.saved.lock().open);
         each(open, self.at_once, |(channel_id, channel_type, seq)| async move {

@@ -1,4 +1,4 @@
-//! Limits parallel requests to the old server: one less after each failure, one more after a number of successes.
+//! Limits parallel requests to the old server: the limit drops by one after each failure, and rises by one after a series of successes.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

@@ -1,13 +1,15 @@
 //! Alerts for operators (`docs/operate.md`): one message when a problem begins, and one when it ends.
 //!
-//! [`mod@found`] lists the problems, [`board`] records who was told of them, [`message`] writes the message: these three are pure. [`send`]
-//! sends it to one receiver.
+//! - [`mod@found`] lists the current problems.
+//! - [`board`] records which receivers were notified of each problem. This record is called the *board*.
+//! - [`message`] builds the text of an alert.
+//! - [`send`] sends it to one receiver. The other three modules do no I/O.
 //!
-//! Receivers are independent: one that does not answer does not delay the others, and later gets the news that is still current. The board
-//! is saved after each message, so a message is repeated only if this process dies in between.
+//! Receivers are independent: one that does not answer does not delay the others, and it later gets the alerts that are still relevant. The board is
+//! saved after each message, so a message is repeated only if this process dies between sending and saving.
 //!
-//! Of several nodes only the serving one sends alerts. The next serving node continues with its board, of which every node has a copy ([`source`]). A
-//! node that has lost the others sends its own alert.
+//! In a cluster, only the serving node sends alerts. The board is copied to every node, so the next serving node continues from it. A node that has
+//! lost contact with the others sends its own alert ([`source`]).
 //!
 //! Failures of this process itself are not reported here. The rules for Prometheus cover them.
 
@@ -68,19 +70,20 @@ struct Receiver {
 /// Delivery state since the start of this process.
 #[derive(Debug, Clone, Default)]
 struct State {
-    /// Time of the last message that it accepted. 0: none yet. Unit: ms since 1970.
+    /// Time of the last message that the receiver accepted. 0: none yet. Unit: ms since 1970.
     told_ms: i64,
     /// Error of the last message, or the addresses that did not get it. Empty: no error.
     error: String,
 }
 
 impl Alerts {
-    /// Opens the alerts of a serving node. Their board is below the data folder, and copied to the other nodes.
+    /// Opens the alerts of a serving node. Their board is stored in the data folder, and copied to the other nodes.
     pub fn new(config: &Config, data: &Path) -> Self {
         Self::with_board(config, data.join("api").join("alerts"))
     }
 
-    /// Opens the alerts of a node that has lost the others. The file name of their board begins with a dot, so that it is not copied to other nodes.
+    /// Opens the alerts of a node that has lost contact with the other nodes. The file name of their board begins with a dot, so that it is not
+    /// copied to other nodes.
     pub fn when_lost(config: &Config, data: &Path) -> Self {
         Self::with_board(config, data.join("api").join(".alerts"))
     }
@@ -145,9 +148,9 @@ impl Inner {
             match self.send(receiver, &message::message(&self.sender, &news)).await {
                 Ok(missed) => {
                     if !missed.is_empty() {
-                        tracing::warn!(receiver = name, missed, "not all addresses were told of what needs an operator");
+                        tracing::warn!(receiver = name, missed, "an alert did not reach all addresses");
                     }
-                    tracing::info!(receiver = name, began = news.began.len(), ended = news.ended.len(), "told of what needs an operator");
+                    tracing::info!(receiver = name, began = news.began.len(), ended = news.ended.len(), "sent an alert");
                     self.board.lock().heard(name, &news);
                     self.write().await;
                     pause = ALERT_PAUSES.0;
@@ -156,7 +159,7 @@ impl Inner {
                 }
                 Err(err) => {
                     failures.inc();
-                    tracing::warn!(receiver = name, err, again_in = ?pause, "could not tell of what needs an operator");
+                    tracing::warn!(receiver = name, err, again_in = ?pause, "could not send an alert");
                     sleep(pause).await;
                     pause = (pause * 2).min(ALERT_PAUSES.1);
                 }
@@ -181,7 +184,7 @@ impl Inner {
         let (board, file) = (self.board.lock().clone(), self.file.clone());
         let written = tokio::task::spawn_blocking(move || saved::write(&file, &board)).await;
         if let Ok(Err(err)) = written {
-            tracing::warn!(%err, path = %self.file.display(), "what was told is known to this process only: the next one tells it again");
+            tracing::warn!(%err, path = %self.file.display(), "cannot save which alerts were sent: the next api process will repeat them");
         }
     }
 

@@ -28,7 +28,7 @@ enum Kind {
     ByNode,
 }
 
-/// One member of a chart, with the Prometheus query for its values.
+/// One field of a chart's JSON points, with the Prometheus query for its values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     name: String,
@@ -55,7 +55,7 @@ pub fn app(node_id: u64) -> Vec<Member> {
     counts.into_iter().chain(packets).chain(beats).collect()
 }
 
-/// Returns the members of `/metrics/cluster`. Those about traffic between nodes are null on a single node.
+/// Returns the members of `/metrics/cluster`. The members for traffic between nodes are null on a single node.
 pub fn cluster() -> Vec<Member> {
     let traffic = ["msg_ping", "msg", "channel_msg", "sendpacket", "msg_sync"]
         .iter()

@@ -1,7 +1,8 @@
-//! Pages for operators, below `/web` of the manager port (`docs/manager.md`). All files are in the program; nothing is loaded from other hosts.
+//! Pages for operators, below `/web` of the manager port (`docs/manager.md`). All files are embedded in the program; nothing is loaded from other
+//! hosts.
 //!
-//! A page is a template in `templates/` and a file here that fills it. Parts that change carry `data-live`, and `assets/live.js` loads them again and
-//! again. Without this script only these updates are missing.
+//! A page is a template in `templates/` and a file here that fills it. Parts that change carry `data-live`, and `assets/live.js` polls for their
+//! updates. Without this script, everything works except these updates.
 
 pub mod assets;
 mod bars;

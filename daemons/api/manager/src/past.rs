@@ -37,7 +37,7 @@ use taken::taken;
 /// Daemons whose metrics are read. Other data comes from the supervisor.
 const ASKED: [Daemon; 3] = [Daemon::Cluster, Daemon::Gateway, Daemon::Api];
 
-/// The disk usage of files is read once in this number of samples, because there may be thousands of files.
+/// Disk usage is measured only on every n-th sample, because there may be thousands of files.
 const DISK_SAMPLES: u64 = 6;
 
 /// Handle to the history. Cheap to clone.
@@ -69,7 +69,7 @@ impl Stretch {
         self.values.iter().map(|values| values.get(series)).collect()
     }
 
-    /// Returns how long before the end the first known value is. Unit: ms.
+    /// Returns the time from the first known value to the end of the span. Unit: ms.
     pub(crate) fn known_ms(&self) -> i64 {
         let known = self.values.iter().skip_while(|values| values.0.iter().all(|value| value.is_nan())).count();
         i64::try_from(known).unwrap_or(i64::MAX).saturating_mul(i64::from(self.step_s) * 1000)
@@ -100,13 +100,13 @@ impl Past {
         self.0.lock().began_ms
     }
 
-    /// Returns at most `count` values for the time `ms` before `to_ms`.
+    /// Returns at most `count` values for the span of length `ms` that ends at `to_ms`.
     pub(crate) fn stretch(&self, to_ms: i64, ms: i64, count: u32) -> Stretch {
         let (to_s, time_s) = (seconds(to_ms), seconds(ms));
         let tier: Tier = if time_s <= 6 * 3600 { FINE } else { COARSE };
         let each = (time_s / tier.step_s).div_ceil(count).max(1);
         let step_s = each * tier.step_s;
-        // Steps begin at fixed times, so that the values of a chart move but do not change.
+        // Steps begin at fixed times, so that the points of a chart shift left over time but keep their values.
         let begin = (to_s.saturating_sub(time_s) / step_s + 1) * step_s;
         let rows: Vec<_> = self.0.lock().ring.range(tier, begin, to_s).collect();
         let fold = |rows: &[Option<Values>]| Values::fold(rows.iter().flatten());
@@ -144,7 +144,7 @@ impl std::fmt::Debug for Recorder {
 }
 
 impl Recorder {
-    /// Reads and stores values with each sample, for ever. Cancel-safe: a write that has begun is completed.
+    /// Takes and stores a sample every [`PAST_EVERY`], forever. Cancel-safe: a write that has begun is completed.
     pub async fn run(self) {
         let began = Instant::now();
         let mut meter = Meter::default();
@@ -188,7 +188,7 @@ impl Recorder {
         }
     }
 
-    /// Returns the disk usage of the node, the size of its disk, and the usage of all files there. `NaN`: unknown. Unit: bytes.
+    /// Returns the disk usage of the node, the size of its disk, and the total used space on that disk. `NaN`: unknown. Unit: bytes.
     async fn disk(&self) -> [f64; 3] {
         let written = self.written.clone();
         let look = tokio::task::spawn_blocking(move || {

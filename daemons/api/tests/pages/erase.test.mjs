@@ -52,8 +52,8 @@ test('a person is erased by a question, and others keep what is theirs', async (
   await dialog.getByRole('button', { name: 'Erase' }).click();
   await until(async () => await page.getByRole('heading', { name: 'ann is erased' }).isVisible() || !await page.reload(), 'ann is erased');
   await page.getByText('Messages: 1, in channels: 1').waitFor();
-  await page.getByText(/Places in lists.*: 1$/).waitFor();
-  await page.getByText(/the lists of who may not write/).waitFor();
+  await page.getByText(/Entries in member lists.*: 1$/).waitFor();
+  await page.getByText(/The name on deny lists/).waitFor();
   for (const channel of ['other/2', 'bob/1']) assert.deepEqual(await node.call(`/cluster/channels/${channel}/denylist`), ['ann']);
   await page.getByText(/Every backup from before .* UTC/).waitFor();
   const [file] = await Promise.all([page.waitForEvent('download'), page.getByRole('link', { name: 'Save the proof' }).click()]);

@@ -1,7 +1,7 @@
-//! Known problems, and which receivers were told of them. Pure: the caller passes the time. Unit: ms.
+//! Tracks problems, and which alert receivers were notified of them. Does no I/O: the caller passes the time. All times are in ms.
 //!
-//! Problems shorter than `after` are not reported. A reported problem counts as ended after it has been gone for five times `after`. This time
-//! doubles each time it comes back within a day, so that a problem that comes and goes causes only one message.
+//! Problems shorter than `after` are not reported. A reported problem counts as ended after it has been gone for five times `after`. This wait
+//! doubles whenever the problem returns within a day, so that a flapping problem causes few messages.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +30,7 @@ pub(super) struct Trouble {
     pub(super) since_ms: i64,
     pub(super) seen_ms: i64,
     over: bool,
-    /// Number of times that it came back.
+    /// Number of times that the problem has returned.
     returns: u32,
     /// Receivers that were told of its beginning.
     told: BTreeSet<String>,
@@ -56,7 +56,8 @@ impl Trouble {
         if self.found.since_ms > 0 { self.found.since_ms.min(self.since_ms) } else { self.since_ms }
     }
 
-    /// Updates a problem that was seen again. It keeps the earliest beginning: the oldest waiting event changes, but the problem is the same.
+    /// Updates a problem that was seen again. Keeps the earliest start time. For a webhook backlog, the reported start moves forward as events are
+    /// delivered, although the problem is the same.
     fn seen(&mut self, found: Problem, now_ms: i64) {
         let began_ms = self.found.since_ms;
         (self.found, self.seen_ms) = (found, now_ms);
@@ -96,8 +97,8 @@ impl Trouble {
 }
 
 impl Board {
-    /// Continues the board of an earlier process, perhaps of another node, with these receivers. `us`: this node. COMPAT: boards of 0.2 and before do
-    /// not name the node of a problem.
+    /// Resumes a board that an earlier process saved, possibly on another node, and sets the current receivers. `us` is this node.
+    /// COMPAT: boards saved by 0.2 and earlier do not record the node of a problem.
     pub(super) fn go_on(&mut self, now_ms: i64, us: u16, receivers: BTreeSet<String>) {
         let new: Vec<String> = receivers.difference(&self.receivers).cloned().collect();
         for trouble in &mut self.troubles {
@@ -108,14 +109,15 @@ impl Board {
                 // A new receiver is not told of past problems.
                 trouble.closed.extend(new.iter().cloned());
             } else if !trouble.told.is_empty() {
-                // After a start, the state becomes known only step by step. Until then, no reported problem may end.
+                // A new process learns the node's state gradually. Restart the timer, so that the problem is not reported as solved in the meantime.
                 trouble.seen_ms = now_ms;
             }
         }
         self.receivers = receivers;
     }
 
-    /// Records the current problems. `whole`: the list is complete, so all others are gone. Returns whether the board must be saved.
+    /// Records the current problems. If `whole` is true, `found` is complete, so any problem that it lacks is gone. Returns whether the board must be
+    /// saved.
     pub(super) fn look(&mut self, now_ms: i64, found: Vec<Problem>, whole: bool, after_ms: i64) -> bool {
         self.looked_ms = now_ms;
         let mut changed = false;

@@ -1,4 +1,4 @@
-//! Problems to report: those in the heading of the overview, and those under "Needs you". Pure.
+//! Lists the problems that alerts report. They are the ones that the overview page shows in its heading and under "Needs you". Does no I/O.
 
 use serde::{Deserialize, Serialize};
 use wk_proto::cluster::v1::NodesReply;
@@ -16,14 +16,14 @@ use crate::pages::overview::seen::Sample;
 pub(super) struct Problem {
     /// Identifies the problem. It stays the same while the texts change.
     pub(super) key: String,
-    /// Node that has the problem. 0: the whole cluster, so another node that serves later continues with it.
+    /// Node that has the problem. 0: the problem belongs to the whole cluster, and whichever node serves tracks it.
     pub(super) node: u16,
     pub(super) title: String,
     /// Effect on clients, and the reason.
     pub(super) text: String,
     /// Path of its page.
     pub(super) href: String,
-    /// When it began. 0: unknown, then the first check counts. Unit: ms since 1970.
+    /// When the problem began. 0: unknown; the time when it was first seen is used instead. Unit: ms since 1970.
     pub(super) since_ms: i64,
     /// Position in the list of all problems, the worst first.
     #[serde(skip)]

@@ -1,4 +1,4 @@
-//! Text and JSON of a message to a receiver (`docs/protocol/webhooks.md` §10). Pure.
+//! Text and JSON of a message to a receiver (`docs/protocol/webhooks.md` §10). Does no I/O.
 
 use serde_json::{Value, json};
 use wk_business::config::Config;
@@ -8,7 +8,7 @@ use super::board::{News, Trouble};
 use crate::limits::ALERT_TEXT_BYTES_MAX;
 use crate::pages::lang::Lang;
 
-/// Maximum length of a quoted text, such as one of the supervisor. Unit: characters.
+/// Maximum length of a quoted text, such as an error text of the supervisor. Unit: characters.
 const QUOTED_MAX: usize = 300;
 
 /// The node that sends the message, and the language.

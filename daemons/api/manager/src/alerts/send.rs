@@ -22,11 +22,11 @@ const EVENT: &str = "node.alert";
 /// Maximum length of a quoted answer. Unit: characters.
 const SAID_MAX: usize = 200;
 
-/// Sends a message once, on a new connection, because messages are rare. Returns a text for people that names the addresses that did not get it.
-/// Empty: all did.
+/// Sends a message once, on a new connection, because messages are rare. Returns a text that lists the mail addresses that did not get the message.
+/// The text is empty if all of them got it.
 ///
 /// # Errors
-/// A text for people that says why it was refused, without the address and secrets of the receiver.
+/// A text that explains why sending failed. It contains neither the receiver's URL nor its secrets.
 pub(super) async fn send(to: &AlertReceiver, message: &AlertMessage) -> Result<String, String> {
     match to.takes() {
         AlertKind::Mail => return mail::send(to, message).await,
@@ -93,7 +93,7 @@ async fn read(mut answer: Response) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Checks the answer of a chat. Some answer 200 also when they refuse, with an error code in the body.
+/// Checks the answer of a chat service. Some services answer 200 even when they refuse, with an error code in the body.
 fn judge(status: u16, answer: &str) -> Result<(), String> {
     let body: Value = serde_json::from_str(answer).unwrap_or_default();
     let code = ["errcode", "code"].iter().find_map(|name| body.get(name)?.as_i64()).unwrap_or(0);

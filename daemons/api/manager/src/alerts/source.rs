@@ -9,9 +9,9 @@ use crate::pages::lang::Lang;
 
 /// The part of the cluster that is checked.
 pub enum Source {
-    /// All nodes, seen from this one, which serves. Nodes that only keep a copy report nothing, so that each problem is reported once.
+    /// This is the serving node, and it checks all nodes. Nodes that only keep a copy report nothing, so that each problem is reported once.
     Serving(Box<Pages>),
-    /// Only this node, which has lost the others. No other node knows its state.
+    /// This node has lost contact with the others, and checks only itself. No other node knows its state.
     Lost(Owners, NodeId),
 }
 

@@ -1,4 +1,4 @@
-//! Texts around the problems of a message, and one text for the end of each problem.
+//! Texts of alerts: titles and other fixed phrases, and a "solved" text for each kind of problem.
 
 use super::found::Problem;
 use crate::pages::lang::{Lang, texts};
@@ -12,12 +12,12 @@ texts! {
     alert_from_to(from, to) = "From {from} to {to} UTC.", "{from} 至 {to} UTC。";
     alert_more(count) = "And {count} more.", "另有 {count} 项。";
     alert_test = "this is a test", "这是一条测试消息";
-    alert_test_text(time) = "Somebody tried at {time} UTC whether this arrives. Nothing is wrong.", "有人在 {time} UTC 测试消息能否送达，一切正常。";
+    alert_test_text(time) = "Somebody sent this test message at {time} UTC. Nothing is wrong.", "有人在 {time} UTC 测试消息能否送达，一切正常。";
     works_again(name) = "{name} works again", "{name} 已恢复正常";
     webhook_takes_again(name) = "webhook {name} is up to date", "Webhook {name} 已无积压";
     dead_letters_are_gone(name) = "webhook {name} has no dead letters", "Webhook {name} 已无死信";
     hook_answers = "your hook before sending answers again", "发送前的钩子已恢复响应";
-    datasource_answers = "your backend says again who is a member", "后端已恢复提供成员数据";
+    datasource_answers = "your backend answers queries about members again", "后端已恢复提供成员数据";
     plugin_works_again(name) = "plugin {name} works again", "插件 {name} 已恢复正常";
     node_is_back(node) = "node {node} is back", "节点 {node} 已恢复";
     copy_is_whole(node) = "the copy on node {node} is whole", "节点 {node} 上的副本已完整";
@@ -28,7 +28,7 @@ texts! {
     backup_is_new = "there is a new backup", "已有新的备份";
     supervisor_answers = "the supervisor answers again", "supervisor 已恢复响应";
     config_is_taken = "the configuration file is accepted", "配置文件已被接受";
-    settings_hold = "no changed setting waits", "已更改的设置均已生效";
+    settings_hold = "all changed settings are in force", "已更改的设置均已生效";
     logins_need_tokens = "logins need a token", "登录需要令牌";
 }
 

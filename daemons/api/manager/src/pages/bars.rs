@@ -1,4 +1,5 @@
-//! Length and reason of a ban or mute, as fields of a form (`templates/bar_fields.html`) and as a sentence. Users and channels share it.
+//! Duration and reason of a ban or mute: reads them from a form (`templates/bar_fields.html`), and formats them as a sentence. Used by the pages of
+//! users and channels.
 
 use wk_business::bars::{self, Kind};
 use wk_business::text::{minute, unix_ms};
@@ -37,7 +38,7 @@ pub(super) fn of(order: &Order) -> Result<Bar, String> {
 fn bar(hours: &str, reason: &str, by: &str) -> Result<Bar, String> {
     let seconds = match hours {
         "" => None,
-        text => Some(text.parse::<u32>().map_err(|_| format!("{text:?} is no number of hours"))?),
+        text => Some(text.parse::<u32>().map_err(|_| format!("{text:?} is not a number of hours"))?),
     };
     bars::bar(seconds.map(|hours| u64::from(hours) * 3600), reason, by, unix_ms())
 }

@@ -1,4 +1,4 @@
-//! Finds the process that causes a problem, for all pages. Pure.
+//! Finds the process that causes a problem. Used by several pages and by alerts. Does no I/O.
 
 use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1::{InstanceStatus, Snapshot};
@@ -9,7 +9,8 @@ use super::path;
 
 /// Maximum normal start time. A process that takes longer counts as a problem. Unit: ms.
 const START_MS: u64 = 3_000;
-/// In a crash loop, a process ends at least every 12 s (`supervisor/src/limits.rs`). A process that has run for longer works again. Unit: ms.
+/// In a crash loop, a process ends at least every 12 s (`supervisor/src/limits.rs`). A process that has run for longer than this counts as recovered.
+/// Unit: ms.
 const STEADY_MS: u64 = 15_000;
 
 /// A process problem that clients notice, in words.
@@ -45,7 +46,7 @@ pub(crate) fn is_stopped(one: &InstanceStatus) -> bool {
     !one.wanted && !one.held && one.state() == State::Down
 }
 
-/// Returns whether the cause is another process: this one waits for it, or works without it.
+/// Returns whether the problem is caused by another process, which this process is waiting for or has to work without.
 pub fn waits(one: &InstanceStatus) -> bool {
     one.why.starts_with("waits for ") || one.why.starts_with("what it needs is away")
 }
@@ -56,7 +57,7 @@ pub(crate) fn is_looping(one: &InstanceStatus) -> bool {
     one.crash_loop && !(one.state() == State::Ready && one.up_ms >= STEADY_MS)
 }
 
-/// Returns whether the process has a problem of its own. Waiting for another process is none.
+/// Returns whether the process has a problem of its own. Waiting for another process does not count.
 fn hurts(one: &InstanceStatus) -> bool {
     match one.state() {
         _ if is_looping(one) => true,
@@ -65,7 +66,7 @@ fn hurts(one: &InstanceStatus) -> bool {
         State::Suspect => one.held,
         // If it waits for another process, that one is reported.
         State::Degraded | State::Waiting => !waits(one),
-        // If it is wanted, its next generation starts at once.
+        // If the process is supposed to run, its replacement starts at once.
         State::Draining | State::Stopping => !one.wanted,
         _ => !begins(one) || one.up_ms > START_MS,
     }

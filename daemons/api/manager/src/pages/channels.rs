@@ -48,7 +48,7 @@ impl Asked {
         self.pairs.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
     }
 
-    /// Returns the address with this parameter changed, or removed if `value` is empty. The link closes an open question.
+    /// Returns the address with this parameter changed, or removed if `value` is empty. Following the link closes any open dialog (`ask`).
     fn with(&self, name: &str, value: &str) -> String {
         let kept = self.pairs.iter().filter(|(key, value)| !value.is_empty() && key != name && key != "ask");
         let changed = (!value.is_empty()).then_some((name, value));
@@ -57,7 +57,7 @@ impl Asked {
         if query.is_empty() { self.path.clone() } else { format!("{}?{query}", self.path) }
     }
 
-    /// Returns the address with another list, from its beginning.
+    /// Returns the address of the first page of another user list of this channel.
     fn with_list(&self, name: &str) -> String {
         Self { path: self.path.clone(), pairs: self.pairs.iter().filter(|(key, _)| key != "after").cloned().collect() }.with("list", name)
     }
@@ -69,22 +69,22 @@ impl Asked {
         Some(Self { path: self.path.clone(), pairs }.with("after", &before(member)))
     }
 
-    /// Returns the open question. Empty: there is none.
+    /// Returns the name of the open dialog, or an empty text if none is open.
     fn question(&self) -> &str {
         self.get("ask").split(' ').next().unwrap_or_default()
     }
 
-    /// Returns the subject of the question. If it has to be asked again, this is what the operator had chosen.
+    /// Returns the argument of the open dialog, such as a uid. If the dialog is reopened after invalid input, this is the operator's earlier choice.
     fn about(&self) -> &str {
         self.get("ask").split_once(' ').map_or("", |(_, about)| about)
     }
 
-    /// Returns the address with a question about `about`.
+    /// Returns the address that opens the dialog `question` with the argument `about`.
     fn ask(&self, question: &str, about: &str) -> String {
         self.with("ask", &format!("{question} {about}"))
     }
 
-    /// Returns the address without a question.
+    /// Returns the address with the dialog closed.
     fn back(&self) -> String {
         self.with("ask", "")
     }

@@ -1,5 +1,5 @@
-//! Charts drawn by the server. Times are in percent of the width, and lines are in an SVG that stretches. So charts fit any window without a script
-//! or an inline style.
+//! Charts drawn by the server. Positions on the time axis are percentages of the width, and lines are drawn in an SVG that stretches. So charts fit
+//! any window without a script or an inline style.
 
 use std::fmt::Write as _;
 
@@ -45,7 +45,7 @@ impl Span {
 /// Possible distances between two grid lines. Unit: ms.
 const TICKS_MS: [i64; 6] = [60_000, 300_000, 600_000, 3_600_000, 4 * 3_600_000, DAY_MS];
 const DAY_MS: i64 = 86_400_000;
-/// Maximum number of grid parts, because each line has a label.
+/// Maximum number of grid intervals. With more, the labels of the grid lines would not fit.
 const TICKS: i64 = 7;
 /// Minimum time span of a chart. Unit: ms.
 const SHORTEST_MS: i64 = 120_000;
@@ -64,7 +64,7 @@ impl Axis {
         Self { from_ms: to_ms - span.ms(), to_ms }
     }
 
-    /// Creates an axis that ends at `to_ms` and begins with the first value. `known_ms`: how long before `to_ms` that was.
+    /// Creates an axis that ends at `to_ms` and begins with the first value. `known_ms` is the age of that value at `to_ms`.
     pub(crate) fn since(span: Span, to_ms: i64, known_ms: i64) -> Self {
         Self { from_ms: to_ms - known_ms.clamp(SHORTEST_MS, span.ms()), to_ms }
     }

@@ -1,4 +1,4 @@
-//! `/web/cluster`: whether all copies are complete, and which node leads. The page only shows; `wkctl nodes` changes nodes.
+//! `/web/cluster`: whether all copies are complete, and which node leads. The page is read-only; nodes are changed with `wkctl nodes`.
 
 mod standing;
 
@@ -24,13 +24,13 @@ use standing::{Health, Kind, Log, Standing};
 
 texts! {
     cluster_of_one = "One node: there is no second copy", "单节点：没有第二份副本";
-    cluster_of_one_lead = "A crash or a power cut loses nothing that was acknowledged. A broken disk loses everything that no backup has.",
+    cluster_of_one_lead = "A crash or a power cut loses nothing that was acknowledged. If the disk fails, everything that is not in a backup is lost.",
         "崩溃或断电不会丢失已确认的数据；磁盘损坏则会丢失未备份的一切。";
     cluster_whole(nodes) = "All copies are whole on {nodes} nodes", "{nodes} 个节点上的副本全部完整";
     cluster_behind(nodes) = "A copy is behind on node {nodes}", "节点 {nodes} 上的副本落后";
     cluster_behind_lead = "Messages go on, and the copy catches up by itself. If it does not, look at the disk and the network of that node.",
         "消息照常收发，副本会自行追上。若长时间未追上，请检查该节点的磁盘和网络。";
-    cluster_headless(logs, all) = "{logs} of {all} logs have no leader: what belongs there waits", "{all} 个日志中有 {logs} 个没有领导者：相关写入正在等待";
+    cluster_headless(logs, all) = "{logs} of {all} logs have no leader: writes to them wait", "{all} 个日志中有 {logs} 个没有领导者：相关写入正在等待";
     cluster_headless_lead = "Nodes choose a new leader within seconds. If they do not, start those that are away.",
         "节点会在数秒内选出新的领导者。若未选出，请启动已离开的节点。";
     cluster_silent = "The state of the cluster is not known now", "暂时无法得知集群状态";
@@ -157,7 +157,7 @@ pub(super) fn last_backup(t: Lang, made_ms: u64, now_ms: i64) -> String {
     if made_ms == 0 { t.no_backup().into() } else { t.last_backup_was(t.span(age_ms)) }
 }
 
-/// Returns the heading, its meaning or what to do, and the class of both. A problem of a node has the same text as on other pages.
+/// Returns the heading, the explanation or advice below it, and the CSS class for both. A problem of a node has the same text as on other pages.
 fn heading(t: Lang, standing: Option<&Standing>, nodes: &pb::NodesReply) -> (String, String, &'static str) {
     let Some(standing) = standing else { return (t.cluster_silent().into(), t.cluster_silent_lead().into(), class(Health::Headless)) };
     let ill = nodes::ills(t, nodes).into_iter().next();

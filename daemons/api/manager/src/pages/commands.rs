@@ -1,6 +1,6 @@
-//! Converts commands to the supervisor into actions, which have a sentence in each language. Pure.
+//! Converts commands to the supervisor into [`Action`]s, which can be shown in each language. Does no I/O.
 //!
-//! The supervisor records its orders as events with English texts (`supervisor/src/engine/command.rs`).
+//! The supervisor records the commands (*orders*) that it receives as events with English texts (`supervisor/src/engine/command.rs`).
 
 use wk_business::actions::{Action, With};
 use wk_proto::supervisor::v1::Event;
@@ -21,8 +21,8 @@ pub(super) enum Author {
 }
 
 impl Author {
-    /// Reads an actor such as `uid 0 pid 27 wkctl`, or `ann, uid 0 pid 31 wk-api`. The pid is left out, because that process has ended. `None`: the
-    /// node itself.
+    /// Reads an actor such as `uid 0 pid 27 wkctl`, or `ann, uid 0 pid 31 wk-api`. The pid is left out, because that process has ended. Returns
+    /// `None` if the node itself gave the order.
     pub(super) fn of(actor: &str) -> Option<Self> {
         let (user, program) = actor.rsplit_once(" pid ")?;
         Some(match user.rsplit_once(", uid ") {
@@ -78,7 +78,7 @@ fn plain(t: Lang, text: &str) -> (Action, String) {
     (Action::Plain { text: t.quoted(text).into() }, String::new())
 }
 
-/// Translates a text of several parts.
+/// Translates a text whose parts are separated by `; `.
 fn said(t: Lang, text: &str) -> String {
     text.split("; ").map(|part| t.quoted(part)).collect::<Vec<_>>().join(t.commands_and())
 }

@@ -1,4 +1,4 @@
-//! Connection to the supervisor, for the pages and for orders of operators.
+//! Connection to the supervisor, through which the pages read its state and send the commands of operators.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -78,7 +78,7 @@ impl Control {
         Self { channel: wk_rpc::dial_lazy(&socket), socket, busy: Arc::default() }
     }
 
-    /// Returns whether this node has a supervisor, which may not answer now.
+    /// Returns whether this node has a supervisor. Does not check that the supervisor answers.
     pub(crate) fn is_there(&self) -> bool {
         self.socket.exists()
     }
@@ -96,7 +96,7 @@ impl Control {
         self.acting(Acting(operator.name.escape_default().to_string().parse().ok()))
     }
 
-    /// Returns a client for questions of this process itself.
+    /// Returns a client for this process's own calls, which name no operator.
     pub fn own(&self) -> Supervisor {
         self.acting(Acting(None))
     }
@@ -106,7 +106,7 @@ impl Control {
     }
 }
 
-/// Waits for the answer to a call, until the time limit for a page.
+/// Waits for the answer to a call, at most for [`PAGE_DEADLINE`].
 pub async fn answer<T>(call: impl Future<Output = Result<tonic::Response<T>, Status>>) -> Result<T, Status> {
     let answer = timeout(PAGE_DEADLINE, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
     answer.map(tonic::Response::into_inner)

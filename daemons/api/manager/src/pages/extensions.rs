@@ -1,7 +1,7 @@
-//! State of webhooks and plugins, on one page for all, and one for each.
+//! Shows the state of webhooks and plugins: an overview page, and a page for each webhook and plugin.
 //!
-//! [`texts`] describes their states, [`webhook`] and [`plugin`] are the pages of a single one, [`settings_form`] creates a form from the fields that
-//! a plugin defines.
+//! [`texts`] describes their states, [`webhook`] and [`plugin`] are the detail pages, [`settings_form`] creates a form from the fields that a plugin
+//! defines.
 
 mod plugin;
 mod settings_form;
@@ -43,7 +43,7 @@ pub(super) fn routes() -> Router<Pages> {
 /// Answer of a part of the node, or the error text.
 pub(super) type Known<T> = Result<T, String>;
 
-/// Waits for an answer, until the time limit for a page.
+/// Waits for an answer, at most for [`PAGE_DEADLINE`].
 async fn known<T>(call: impl Future<Output = Result<T, Status>>) -> Known<T> {
     match timeout(PAGE_DEADLINE, call).await {
         Ok(answer) => answer.map_err(|status| status.message().to_owned()),
@@ -56,7 +56,7 @@ pub(super) async fn webhooks(pages: &Pages) -> Known<Vec<api::Endpoint>> {
     known(async { Ok(pages.webhooks.list(Request::new(api::ListRequest {})).await?.into_inner().endpoints) }).await
 }
 
-/// Lists the plugins with this number. Empty: all of them.
+/// Lists the plugins with the id `no`, or all plugins if `no` is empty.
 async fn plugins(pages: &Pages, no: &str) -> Known<Vec<host::Plugin>> {
     let request = host::ListRequest { no: no.to_owned() };
     known(async { Ok(pages.plugins.call(|mut host| async move { host.list(request).await }).await?.plugins) }).await
@@ -80,7 +80,7 @@ struct PluginRow {
     of: host::Plugin,
 }
 
-/// A kind of request to the backend: the hook before sending, or the datasource.
+/// A kind of request to the backend: the `beforeSend` hook, or the datasource.
 struct Question {
     what: &'static str,
     url: String,
@@ -147,7 +147,7 @@ async fn show(State(pages): State<Pages>, v: Visit) -> Response {
     v.show(&page, &[("all", &|| page.as_all().render())])
 }
 
-/// Describes the hook before sending and the datasource, if they are configured.
+/// Describes the `beforeSend` hook and the datasource, if they are configured.
 fn questions(pages: &Pages, v: &Visit) -> Vec<Question> {
     let config = &pages.config;
     let metrics = &pages.metrics;

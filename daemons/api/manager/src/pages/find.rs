@@ -1,5 +1,5 @@
-//! `/web/find`, the search field of all pages. It opens the page of an exact match, else lists names that begin with the text. If there are none,
-//! [`middle()`] searches inside of the names.
+//! `/web/find`, the search field of all pages. If a name matches exactly, its page is opened. Otherwise the names that begin with the search text are
+//! listed. If there are none, [`middle()`] finds names that contain the text.
 
 mod middle;
 
@@ -27,7 +27,7 @@ use middle::middle;
 
 /// Maximum number of results, of each kind and in total.
 const ENTRIES: usize = 20;
-/// Possible lengths of a message number. Ids have at least 17 digits, and the numbers of senders have 32.
+/// Possible lengths of a text that identifies a message. A message id has at least 17 digits, and a `client_msg_no` usually has 32 characters.
 const MESSAGE_SIGNS: std::ops::RangeInclusive<usize> = 17..=64;
 
 texts! {
@@ -46,7 +46,7 @@ texts! {
     find_channel(kind) = "channel of type {kind}", "频道，类型 {kind}";
     find_process = "process", "进程";
     find_message = "message", "消息";
-    find_more = "There are more: type some more signs.", "还有更多：请继续输入。";
+    find_more = "There are more results: type more characters.", "还有更多：请继续输入。";
     find_not_all = "Not every process answers: something may be missing. Try again.", "有进程没有响应：结果可能不完整，请重试。";
 }
 
@@ -118,7 +118,8 @@ async fn show(State(pages): State<Pages>, visit: Visit) -> Response {
     visit.show(&SearchPage { v: &visit, t, heading, number, hits, more, not_all }, &[])
 }
 
-/// Removes results with the same address: the lists of a user are channels with the user's name, and lead to the user.
+/// Removes results that link to the same page. A user can be found twice, because the user's allow and deny lists are stored as a channel with the
+/// same name.
 fn once(hits: &mut Vec<Hit>) {
     let mut seen = HashSet::new();
     hits.retain(|hit| seen.insert(hit.href.clone()));
@@ -167,7 +168,7 @@ fn hit(t: Lang, channel: ChannelRef) -> Hit {
     Hit { href: path(&["channels", &kind.to_string(), &channel.id]), what, name: channel.id }
 }
 
-/// Returns a result for a text that looks like a message id or a sender's number. The page of the message does the search.
+/// Returns a result for a text that looks like a message id or a `client_msg_no`. The page of the message does the search.
 fn message(t: Lang, asked: &str) -> Option<Hit> {
     let is_number = MESSAGE_SIGNS.contains(&asked.len()) && asked.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
     // Some programs round ids when they print them.

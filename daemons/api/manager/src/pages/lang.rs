@@ -1,4 +1,4 @@
-//! Languages of the pages, with each text in both. Also formats numbers, sizes and times.
+//! The two languages of the pages, and the macro that defines each text in both. Also formats numbers, sizes and times.
 
 /// Language of a reader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -7,9 +7,10 @@ pub enum Lang {
     Chinese,
 }
 
-/// Defines texts in both languages, as methods of [`Lang`]. Arguments stand in braces. A missing translation does not compile.
+/// Defines texts in both languages, as methods of [`Lang`]. Placeholders are written in braces, as in `format!`. A missing translation does not
+/// compile.
 ///
-/// A page with many texts has a type of its own for them: `texts! { struct Words; … }`. It also has all methods of [`Lang`].
+/// A page with many texts can define them on its own type: `texts! { struct Words; … }`. That type dereferences to [`Lang`].
 #[macro_export]
 macro_rules! texts {
     (struct $words:ident; $($name:ident $(($($arg:ident),+))? = $en:literal, $zh:literal;)+) => {
@@ -91,7 +92,7 @@ texts! {
     sign_out = "Sign out", "退出";
     sign_in = "Sign in", "登录";
     cancel = "Cancel", "取消";
-    lost = "This page has lost the server. What you see is old; it goes on by itself.", "页面与服务器失去连接。所见内容已过时，恢复后会自动继续。";
+    lost = "This page has lost the server. What you see is out of date; the page reconnects by itself.", "页面与服务器失去连接。所见内容已过时，恢复后会自动继续。";
     signed_out = "You are signed out. What you have written is still here: sign in again in another tab, then go on.", "您已退出登录。已填写的内容仍在此处：请在另一个标签页中重新登录，然后继续。";
     not_allowed(what) = "You may not do this: your account has no right to {what}.", "没有权限：您的账号不能更改 {what}。";
     form_is_old = "Nothing was changed: this form was out of date. Try again.", "未做任何更改：表单已过期，请重试。";

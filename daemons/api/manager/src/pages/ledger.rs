@@ -1,4 +1,4 @@
-//! `/web/ledger`: all changes by operators and backends, and the `wkctl` orders of the last week.
+//! `/web/ledger`: the audit log. Shows all changes by operators and backends, and the `wkctl` commands of the last week.
 
 use std::fmt::Write as _;
 
@@ -22,7 +22,7 @@ use super::{Pages, sentences};
 const LINES: usize = 50;
 /// Rows of a downloaded file.
 const SAVED: usize = 100_000;
-/// Time that the heading covers. Unit: ms.
+/// The heading counts the changes of this period. Unit: ms.
 const DAY_MS: i64 = 86_400_000;
 
 texts! {
@@ -76,7 +76,7 @@ impl LedgerRow {
     }
 }
 
-/// Start of a page: this time, after skipping `shown` entries of the same millisecond.
+/// Start of a page. The page begins at the time `ms`, and skips the first `shown` entries of that millisecond, which earlier pages have shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct PageStart {
     ms: i64,
@@ -86,7 +86,7 @@ struct PageStart {
 impl PageStart {
     const NEWEST: Self = Self { ms: i64::MAX, shown: 0 };
 
-    /// Reads the place from an address. Addresses of earlier releases contain only a time, and the page begins before it.
+    /// Parses the position in a URL. URLs from earlier releases contain only a time; the page then shows the entries older than that time.
     fn read(text: &str) -> Self {
         let place = match text.split_once('.') {
             Some((ms, shown)) => ms.parse().ok().zip(shown.parse().ok()),
@@ -141,7 +141,7 @@ async fn show(State(pages): State<Pages>, v: Visit) -> Response {
     v.show(&page, &[])
 }
 
-/// Reads changes from the ledger and `wkctl` orders, newest first.
+/// Reads the ledger entries and the `wkctl` commands, newest first.
 async fn read(pages: &Pages, v: &Visit, place: PageStart, most: usize) -> Vec<Entry> {
     let ledger = pages.sign_in.ledger.clone();
     let t = v.t;
@@ -166,7 +166,8 @@ fn has(t: Lang, entry: &Entry, text: &str) -> bool {
     entry.has(text) || told(t, entry).to_lowercase().contains(text)
 }
 
-/// Creates an entry from an order of `wkctl`, which the supervisor has recorded. `None`: an order of an operator, which is in the ledger.
+/// Creates an entry for a `wkctl` command that the supervisor has recorded. Returns `None` for other events, including commands sent from the
+/// manager's pages: those are already in the ledger.
 fn by_command(t: Lang, event: &Event) -> Option<Entry> {
     let Some(Author::Program(who)) = Author::of(&event.actor).filter(|_| event.kind != "state") else { return None };
     let (action, result) = commands::action(t, event);
@@ -188,7 +189,7 @@ fn table(entries: &[Entry]) -> String {
     csv
 }
 
-/// Quotes a cell. Some characters at its beginning would make it a formula in a spreadsheet, and strangers choose names.
+/// Quotes a CSV cell. Puts `'` before a text that a spreadsheet would run as a formula, because names come from untrusted users.
 fn cell(text: &str) -> String {
     let quote = if text.starts_with(['=', '+', '-', '@', '\t', '\r']) { "'" } else { "" };
     format!("\"{quote}{}\"", text.replace('"', "\"\""))
@@ -225,7 +226,7 @@ mod tests {
         let entry = Entry { who: "ann".into(), what: sentences::in_english(&action), action: Some(action), ..Entry::default() };
         let found = |t, text| has(t, &entry, text);
         assert!(["封禁", "封禁 eve", "24 小时", "banned eve", "ann", ""].iter().all(|text| found(Lang::Chinese, text)));
-        // An earlier or a later release has written it.
+        // An entry written by another release, whose action is unknown here.
         assert_eq!(told(Lang::Chinese, &Entry { what: "praised eve".into(), ..Entry::default() }), "praised eve");
         assert!(!found(Lang::Chinese, "禁言") && !found(Lang::English, "封禁") && found(Lang::English, "banned eve"));
     }

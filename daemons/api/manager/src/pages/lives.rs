@@ -1,4 +1,4 @@
-//! History of processes: times in which they did not work, from the events of the supervisor. Pure.
+//! Builds the history of each process from the supervisor's events: when it started, and when it was down. Does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use wk_proto::supervisor::v1::Event;
 /// Maximum time between two crashes of the same crash loop. Unit: ms.
 const LOOP_GAP_MS: i64 = 600_000;
 
-/// A time in which a process did not work.
+/// A period in which a process was down.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Pause {
     pub(crate) from_ms: i64,
@@ -26,7 +26,7 @@ impl Pause {
     }
 }
 
-/// History of one process, over all its generations.
+/// History of one process, across all its restarts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Life {
     /// First start. `None`: before the first known event.
@@ -35,7 +35,7 @@ pub struct Life {
 }
 
 impl Life {
-    /// Returns when the current row of crashes began, and how many there are at least.
+    /// Returns when the latest series of crashes began, and the number of its crashes in the known events.
     pub(crate) fn crashes(&self) -> Option<(i64, usize)> {
         let mut crashes = self.pauses.iter().rev().filter(|pause| pause.is_crash()).map(|pause| pause.from_ms);
         let last = crashes.next()?;
@@ -54,7 +54,7 @@ pub fn lives(events: &[Event]) -> BTreeMap<String, Life> {
         let begins = life.pauses.is_empty() && life.since_ms.is_some() && is_first_start(event);
         let open = life.pauses.last_mut().filter(|pause| pause.to_ms.is_none());
         match (open, works) {
-            // The first start is no pause.
+            // The first start does not count as a pause.
             _ if !known && event.from == "down" => life.since_ms = Some(event.wall_ms),
             (Some(pause), true) => pause.to_ms = Some(event.wall_ms),
             (None, false) if !begins => {

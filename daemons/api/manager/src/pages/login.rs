@@ -87,15 +87,15 @@ pub(super) fn own_session(look: &Look, sign_in: &SignIn, operator: &Operator) ->
     session_cookie(look, &look.session_cookie(&sign_in.mark_of_cookies()), &sign_in.session(operator), SESSION_TIME.as_secs())
 }
 
-/// Creates a session cookie. With `SameSite=Lax` it is sent when somebody follows a link from another site, but not with a form of another site.
-/// Links change nothing.
+/// Creates a session cookie. With `SameSite=Lax` it is sent when somebody follows a link from another site, but not with a form of another site. This
+/// is safe, because GET requests change no data.
 fn session_cookie(look: &Look, name: &str, session: &str, time_s: u64) -> String {
     let secure = if look.secure { "; Secure" } else { "" };
     format!("{name}={session}; Path=/; Max-Age={time_s}; HttpOnly; SameSite=Lax{secure}")
 }
 
-/// Returns the token that forms of this session must carry. The script fetches it before it sends a form. So a form that was opened before this
-/// session can still be sent, with its text.
+/// Returns the token that forms of this session must carry. The script fetches it before it sends a form. So a form that was opened in an earlier
+/// session can still be sent, and the typed text is not lost.
 pub(super) async fn session(visit: Visit) -> String {
     visit.form
 }

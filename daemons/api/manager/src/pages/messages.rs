@@ -1,7 +1,10 @@
-//! Pages of messages: one message with its way through the node, its receivers and the reason for a refusal, and the messages of a sender.
+//! Pages about messages. One page shows a single message: its path through the node, its receivers, and why it was refused. Another lists the
+//! messages of a sender.
 //!
-//! [`look`] finds one message, [`list`] several, and [`talks`] those of several channels, which [`mod@named`] may have found. [`way`] and
-//! [`people()`] show what happened to a message, and [`advice`] what helps if it was refused.
+//! - [`look`] finds one message, and [`list`] finds several.
+//! - [`mod@named`] finds the channels that a typed name can mean, and [`talks`] searches several channels.
+//! - [`way`] and [`people()`] show what happened to a message.
+//! - [`advice`] suggests what to do about a refused message.
 
 mod advice;
 mod list;
@@ -69,7 +72,7 @@ texts! {
         "已查找 {time} UTC 以来的消息。提供发送者或频道可立即找到。";
     message_further = "Look further", "继续查找";
     message_several = "Several messages may be meant", "可能是以下多条消息";
-    message_several_lead = "This id has been rounded, as JavaScript does it. As text, in message_idstr, it is exact.",
+    message_several_lead = "This id has been rounded, for example by JavaScript. The field message_idstr has the exact id as text.",
         "此 ID 已被舍入（JavaScript 会如此处理）。message_idstr 中的文本是准确的。";
     message_silent = "Messages cannot be read for a moment", "暂时无法读取消息";
     message_silent_lead = "The cluster daemon does not answer. Nothing is lost; try again.", "集群进程没有应答。数据没有丢失，请重试。";
@@ -99,8 +102,8 @@ texts! {
     way_answered(sender) = "answer to {sender}", "向 {sender} 返回结果";
     way_distributed(receivers) = "sent on; receivers: {receivers}", "分发给 {receivers} 位接收者";
     way_sent(connections) = "sent; connections: {connections}", "发往 {connections} 个连接";
-    way_received(connections) = "have it: {connections}, up to the slowest", "{connections} 个已确认，以最慢者计";
-    way_other = "a step that a newer version notes", "更新版本记录的步骤";
+    way_received(connections) = "confirmed by connections: {connections}; time of the slowest", "{connections} 个已确认，以最慢者计";
+    way_other = "a step recorded by a newer version", "更新版本记录的步骤";
 }
 
 pub(super) fn routes() -> Router<Pages> {
@@ -119,9 +122,9 @@ struct Asked {
     kind: String,
     /// Sender.
     from: String,
-    /// Number that the sender gave the message.
+    /// The message's `client_msg_no`.
     number: String,
-    /// The last minute in which it may have been written, in the format of form fields.
+    /// Only messages sent up to this minute match. Format: `2026-12-21T17:28`.
     until: String,
     /// Difference between UTC and the clock of `until`: UTC minus local time. Unit: minutes.
     zone: i64,
@@ -134,12 +137,12 @@ struct Asked {
     people: String,
     /// Name of a receiver to find in the list.
     member: String,
-    /// The open question.
+    /// Name of the open dialog.
     ask: String,
 }
 
 impl Asked {
-    /// Returns the channel if its type is known, as in addresses of pages. Forms do not ask for the type: see [`mod@named`].
+    /// Returns the channel if the query includes its type. Links include the type, but search forms do not: see [`mod@named`].
     fn channel(&self) -> Option<pb::ChannelRef> {
         let (kind, id) = (self.kind.trim().parse::<u8>().ok().filter(|kind| *kind != 0)?, self.channel.trim());
         // The two names of a pair may have any order.
@@ -191,7 +194,7 @@ async fn show(State(pages): State<Pages>, visit: Visit, Path(name): Path<String>
             return go(&message.page_with("people", &names::before(asked.member.trim())));
         }
         if asked.channel().is_none() || wanted.is_some() && Some(message.id) != id {
-            // Redirect to an address that names the channel, so that it finds the message at once, also when opened from another page.
+            // Redirect to an address that names the channel, so that later requests for this address find the message without a search.
             return go(&message.page());
         }
         if Some(message.id) != id {
@@ -204,7 +207,7 @@ async fn show(State(pages): State<Pages>, visit: Visit, Path(name): Path<String>
     let refused = merged(noted.iter().flat_map(|noted| noted.reply.refused.clone())).pop();
     let refused = refused.as_ref();
     if refused.is_none() && entries.is_empty() && !matches!(found, SearchResult::Message(_) | SearchResult::Several(_)) {
-        // The text may be a number that a sender gave to a refused message.
+        // The search text may be the `client_msg_no` of a refused message.
         let all = monitor.refused().await;
         if let Some(other) = all.iter().rfind(|one| one.client_msg_no == name) {
             return go(&path(&["messages", &other.message_id.to_string()]));
@@ -285,7 +288,7 @@ fn with_place<'a, 'b>(
     query
 }
 
-/// Returns how many percent of the channels come before this position, approximately. The search goes through the channels bucket by bucket.
+/// Returns the approximate percentage of channels that come before this position. The search goes through the channels bucket by bucket.
 fn percent(place: &pb::Place) -> u32 {
     let id = place.channel.as_ref().map_or("", |channel| &channel.id);
     u32::from(Bucket::of(base_id(id)).index()) * 100 / u32::from(BUCKETS)

@@ -3,7 +3,7 @@
 
 use serde::Deserialize;
 
-/// Returns a name to show by itself. Characters that are invisible or change the text direction are replaced by their numbers: `user⟨202E⟩evil`.
+/// Returns a name to show by itself. Characters that are invisible or change the text direction are replaced by their code points: `user⟨202E⟩evil`.
 /// Spaces that a reader would not notice are replaced too: `␣␣spaced`.
 pub fn shown(name: &str) -> String {
     let mut text = String::with_capacity(name.len());
@@ -29,7 +29,7 @@ pub fn name(text: &str) -> String {
     if text.is_ascii() { text } else { format!("\u{2068}{text}\u{2069}") }
 }
 
-/// Returns a text that sorts just before `name`, so that a list after it starts at `name`.
+/// Returns a text that sorts just before `name`. Used as the `after` position of a list, it makes the list start at `name`.
 pub fn before(name: &str) -> String {
     let mut signs = name.chars();
     let previous = signs.next_back().and_then(|last| (0..u32::from(last)).rev().find_map(char::from_u32));
@@ -55,8 +55,7 @@ fn is_hidden(sign: char) -> bool {
         )
 }
 
-/// Returns whether a joining character is allowed here: within emoji that consist of several, and in scripts whose letters change with their
-/// neighbours.
+/// Returns whether a joining character is allowed here: within emoji sequences, and in scripts whose letters change with their neighbours.
 fn belongs(sign: char, last: Option<char>, next: Option<char>) -> bool {
     let is_emoji = |sign: char| matches!(sign, '\u{203C}'..='\u{2BFF}' | '\u{3030}' | '\u{303D}' | '\u{FE0F}' | '\u{1F000}'..='\u{1FAFF}');
     let is_shaped =
@@ -69,8 +68,8 @@ fn belongs(sign: char, last: Option<char>, next: Option<char>) -> bool {
     }
 }
 
-/// A name in an address. Browsers resolve `.` and `..` as relative paths, even if they are escaped. So these names get a `~` in front, and names that
-/// already look like that get one more.
+/// A name in an address. Browsers resolve `.` and `..` as relative paths, even if they are escaped. So these names get a `~` in front, and so do
+/// `~.`, `~~..` and the like, which keeps the escaping reversible.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(from = "String")]
 pub struct Part(pub String);

@@ -1,5 +1,5 @@
-//! Problems of the cluster's nodes in words, for all pages and alerts. The cluster daemon decides what is a problem (`wk.cluster.v1.NodesReply`).
-//! Pure.
+//! Describes the problems of the cluster's nodes, for pages and alerts. The cluster daemon decides what is a problem (`wk.cluster.v1.NodesReply`).
+//! Does no I/O.
 
 use wk_proto::cluster::v1::{NodesReply, Trouble, TroubleKind};
 
@@ -42,8 +42,8 @@ pub(crate) fn spare(t: Lang, reply: &NodesReply) -> String {
     }
 }
 
-/// Returns the problems, the worst first. Those of the answering node's own processes and disk are left out, because it reports them itself in more
-/// detail.
+/// Returns the problems, the worst first. Leaves out the process and disk problems of the answering node, because that node reports them separately
+/// in more detail.
 pub(crate) fn ills(t: Lang, reply: &NodesReply) -> Vec<Ill> {
     let own = |trouble: &&Trouble| trouble.node == reply.node && matches!(trouble.kind(), TroubleKind::Process | TroubleKind::CannotStore);
     let mut ills: Vec<Ill> = Vec::new();
@@ -61,8 +61,8 @@ fn ill(t: Lang, reply: &NodesReply, trouble: &Trouble) -> Ill {
     let (node, said) = (trouble.node, t.quoted(&trouble.text));
     let (key, title, text) = match trouble.kind() {
         TroubleKind::Away => ("node", t.node_is_away(node), spare(t, reply)),
-        // A node that comes back is in this state for a while. It has the same key as a node that is away, so both are one problem until
-        // the node is well.
+        // A node that rejoins is `Cut` for a while. This state has the same key as `Away`, so that both count as one problem until the node has
+        // recovered.
         TroubleKind::Cut => ("node", t.node_is_cut(node), said),
         TroubleKind::Lacks => ("copy", t.node_lacks(node), said),
         TroubleKind::CannotStore => ("disk", t.node_is_full(node), said),

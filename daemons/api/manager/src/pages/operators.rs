@@ -27,7 +27,7 @@ texts! {
     operators_new = "New operator…", "新建操作员…";
     operators_change = "Change…", "修改…";
     operators_remove = "Remove…", "移除…";
-    operators_configured = "stands in the configuration", "来自配置文件";
+    operators_configured = "defined in the configuration", "来自配置文件";
     operators_first = "was there from the first start", "首次启动时创建";
     operators_made(by) = "made by {by}", "由 {by} 创建";
     operators_you = "you", "您";
@@ -49,12 +49,12 @@ texts! {
     remove_operator(name) = "Remove {name}?", "移除 {name}？";
     remove_means = "This operator is signed out at once, and cannot sign in any more. What was done stays in “Who did what”.", "该操作员会立即退出且无法再登录，其操作记录会保留。";
     may_do = "May", "权限";
-    password_first = "Password, 8 signs at least; the operator can change it", "密码，至少 8 个字符；操作员可自行更改";
-    password_empty = "Another password; empty: it stays", "新密码；留空则不变";
+    password_first = "Password, at least 8 characters; the operator can change it", "密码，至少 8 个字符；操作员可自行更改";
+    password_empty = "Another password; leave empty to keep the current one", "新密码；留空则不变";
     password_old = "Password until now", "当前密码";
-    password_new = "New password, 8 signs at least", "新密码，至少 8 个字符";
+    password_new = "New password, at least 8 characters", "新密码，至少 8 个字符";
     password_title = "A new password for you", "更改您的密码";
-    password_means = "You stay signed in here. Your other sessions end, and tokens of programs that signed in with your name.", "此处保持登录；您的其他会话以及以您名义登录的程序令牌会失效。";
+    password_means = "You stay signed in here. Your other sessions end, and programs that signed in with your name lose their tokens.", "此处保持登录；您的其他会话以及以您名义登录的程序令牌会失效。";
     make_do = "Make", "创建";
     change_do = "Change", "修改";
     remove_do = "Remove", "移除";
@@ -105,7 +105,7 @@ pub(super) fn may(t: Lang, rights: &Rights) -> String {
     if rights.read_texts() { text } else { format!("{text}; {}", t.reads_no_texts()) }
 }
 
-/// The open question.
+/// The open dialog.
 enum Question {
     /// Create an operator: the name that was entered before, and the rights.
     New(String, Rights),

@@ -1,7 +1,8 @@
 //! `/web/`: whether clients are affected by a problem, what happened, and what needs the operator.
 //!
 //! [`seen`] reads the state of the node, once for all viewers. [`mod@heading`], [`mod@needs`] and [`view`] turn it into sentences and rows, without
-//! I/O. Two parts are updated while the page is open: `now` with the processes, and `past` every ten seconds with the history.
+//! I/O. Two parts are updated while the page is open: `now`, which shows the processes, and `past`, which shows the history and changes every ten
+//! seconds.
 
 mod backup;
 mod heading;
@@ -68,7 +69,7 @@ async fn show(State(pages): State<Pages>, RawQuery(query): RawQuery, headers: He
     let past =
         if head.first { "".into() } else { pages.seen.drawn((t, chosen), &seen.sample, || past(&pages, &visit, chosen, &seen.sample)) };
     let mut needs = needs(t, status, &seen.sample, nodes);
-    // Leave out what the heading already says with the same link.
+    // Leave out the task that the heading already reports.
     needs.retain(|need| need.text != head.text || need.title != head.title && need.node != 0);
     let page = Overview {
         v: &visit,

@@ -6,7 +6,7 @@ use wk_business::erase::HELD;
 
 use super::lang::Lang;
 
-/// Sentences in both languages. `{}` stands for the part that differs, which is translated too. The first match is used.
+/// Sentences in both languages. `{}` is a placeholder for a variable part, which is translated too. The first match is used.
 const PHRASES: &[(&str, &str)] = &[
     ("no answer within {} s", "{} 秒内没有响应"),
     (HELD, "正在清除"),
@@ -141,7 +141,7 @@ fn said_anew(phrases: &[(&str, &str)], text: &str, differs: impl Fn(&str) -> Str
     }
 }
 
-/// Returns the parts of a text that stand for `{}`. `None`: the phrase does not match.
+/// Returns the parts of `text` that match the `{}` placeholders of `phrase`. `None`: the phrase does not match.
 fn holes<'a>(phrase: &str, text: &'a str) -> Option<Vec<&'a str>> {
     let mut parts = phrase.split("{}");
     let (mut rest, mut holes) = (text.strip_prefix(parts.next()?)?, Vec::new());

@@ -1,5 +1,5 @@
-//! `/web/processes`: state of each process, the reason, and what to do. The supervisor has all data and carries out all orders. These files turn its
-//! answers into sentences.
+//! `/web/processes`: state of each process, the reason, and what to do. The supervisor has all data and carries out all commands (*orders*). These
+//! files turn its answers into sentences.
 
 mod ask;
 mod log;
@@ -78,7 +78,7 @@ struct Bar {
 }
 
 impl Bar {
-    /// `up_ms`: age of a process that is the first of its name. It is used while the events do not contain the start.
+    /// `up_ms` is the uptime of a process that was never restarted. It gives the start of the bar if no event does.
     fn new(life: Option<&Life>, up_ms: Option<u64>, axis: &Axis) -> Self {
         let since = life.and_then(|life| life.since_ms).or_else(|| up_ms.map(|up_ms| axis.to_ms.saturating_sub_unsigned(up_ms)));
         let since = since.unwrap_or(i64::MIN).max(axis.from_ms);
@@ -98,11 +98,11 @@ struct Row {
     old: bool,
     life: Bar,
     up: String,
-    /// Number of restarts as in `wkctl status`, which does not count orders.
+    /// Number of restarts as in `wkctl status`, without those that an operator requested.
     crashes: u32,
     busy: String,
     memory: String,
-    /// Used part of its memory limit. Unit: percent.
+    /// Memory use as a share of the process's limit. Unit: percent.
     share: Option<u64>,
 }
 
@@ -140,7 +140,7 @@ struct ProcessesPage<'a> {
     /// Running time of the supervisor.
     up: String,
     detail: Detail,
-    /// The reader has selected the process. On a phone it then takes the whole page.
+    /// The reader has selected the process. On a phone, its details then fill the whole page.
     chosen: bool,
     roll: Option<Roll>,
     /// An upgrade would replace at least one process.
@@ -164,7 +164,7 @@ async fn one(State(pages): State<Pages>, Path(name): Path<String>, visit: Visit,
     if visit.asked("log") == "1" { log::show(&pages, &visit, &name).await } else { show(&pages, &visit, &headers, &name).await }
 }
 
-/// Shows the page with one process selected. Without a name, this is the one with the worst problem.
+/// Shows the page with one process selected. If `wanted` is empty, the process with the worst problem is selected.
 async fn show(pages: &Pages, visit: &Visit, headers: &HeaderMap, wanted: &str) -> Response {
     let control = pages.control.of(&visit.operator);
     let seen = pages.seen.look(pages, visit).await;
@@ -233,7 +233,7 @@ async fn show(pages: &Pages, visit: &Visit, headers: &HeaderMap, wanted: &str) -
     if known || name.is_empty() { response } else { visit.missing(response) }
 }
 
-/// Lists the processes of the other nodes, as these report them. Nodes that do not answer are left out.
+/// Lists the processes of the other nodes, as those nodes report them. Nodes that do not answer are left out.
 fn elsewhere(t: Lang, reply: &NodesReply) -> Vec<Elsewhere> {
     let is_away = |id: u32| reply.troubles.iter().any(|trouble| trouble.node == id && trouble.kind() == TroubleKind::Away);
     let others = reply.nodes.iter().filter(|node| node.id != reply.node && !is_away(node.id));
@@ -289,7 +289,7 @@ fn table(pages: &Pages, visit: &Visit, status: &Snapshot, selected: &str, (lives
     rows.collect()
 }
 
-/// Formats an age for the table. The first seconds have the same text, because they would change all the time.
+/// Formats an age for the table. All ages below 10 s get the same text, so that the cell does not change with every update.
 fn up(t: Lang, ms: u64) -> String {
     if ms < 10_000 { t.below_ten_s().to_owned() } else { t.span(ms) }
 }

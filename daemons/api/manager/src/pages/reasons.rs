@@ -1,7 +1,7 @@
 //! Reasons from the supervisor in the reader's language.
 //!
-//! The supervisor sends English texts. Where a reason has a kind, such as an exit code, the kind is translated, never the text. Other texts stay as
-//! they are.
+//! The supervisor sends English texts. If a reason also has a structured form, such as an exit code or a cause, the translation is built from that
+//! form. Other texts are looked up in `phrases.rs`, or stay in English.
 
 use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1::{Event, InstanceStatus, LastExit};
@@ -58,7 +58,7 @@ pub(super) fn why(t: Lang, one: &InstanceStatus, life: Option<&Life>) -> String 
     last.filter(told).map_or_else(|| t.quoted(&one.why), |pause| t.it_did(crash(t, pause)))
 }
 
-/// Describes how the last generation of a process ended.
+/// Describes how the previous run of a process ended.
 pub(crate) fn exit(t: Lang, exit: &LastExit) -> String {
     match (exit.code, exit.signal) {
         _ if t == Lang::English => exit.text.clone(),

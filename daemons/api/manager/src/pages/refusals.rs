@@ -1,4 +1,4 @@
-//! Reasons for refused messages, in plain words. Pure.
+//! Reasons for refused messages, in plain words. Does no I/O.
 
 use wk_telemetry::trace::HOOK;
 use wk_types::Reason;
@@ -15,7 +15,7 @@ texts! {
     refused_by_hook(who, place) = "your hook does not let {who} write to {place}", "钩子不允许 {who} 向 {place} 发送";
     refused_by_silence(plugin) = "plugin {plugin} does not answer, and its sender may try again", "插件 {plugin} 没有响应，发送者可重试";
     refused_no_channel(place) = "there is no channel {place}", "没有频道 {place}";
-    refused_bad_id(place) = "{place} is no id of a channel", "{place} 不是有效的频道 ID";
+    refused_bad_id(place) = "{place} is not a valid channel id", "{place} 不是有效的频道 ID";
     refused_no_messages(place) = "{place} takes no messages", "{place} 不接受消息";
     refused_banned(place) = "{place} is banned", "{place} 已被封禁";
     refused_closed(place) = "{place} is closed", "{place} 已解散";

@@ -142,7 +142,7 @@ trait Said {
     fn said(&self, how: How) -> String;
 }
 
-/// Defines how a name is said.
+/// Implements [`Said`] for types that wrap a string.
 macro_rules! named {
     ($($name:ident |$text:ident, $how:ident| $said:expr;)+) => {$(
         impl Said for $name {
@@ -201,7 +201,7 @@ impl Said for Device {
     }
 }
 
-/// Reads length and reason of a ban or mute from a form (`templates/bar_fields.html`).
+/// Reads the duration and reason of a ban or mute from a form (`templates/bar_fields.html`).
 pub(super) fn term(order: &Order) -> Term {
     let hours: u64 = order.field("hours").parse().unwrap_or(0);
     Term { seconds: hours.saturating_mul(3_600), reason: order.field("reason").trim().to_owned() }

@@ -1,6 +1,6 @@
 //! The current configuration, and the source of each value: file, environment, flag or default. All data comes from the supervisor.
 //!
-//! [`state`] describes the state of the configuration, [`bundle`] creates a file for people who are asked for help.
+//! [`state`] describes the state of the configuration, [`bundle`] creates the support bundle.
 
 mod bundle;
 mod state;
@@ -39,7 +39,7 @@ texts! {
     settings_waits = "another value waits for the next start of the supervisor", "新值在 supervisor 下次启动后生效";
     settings_read = "Read again…", "重新读取…";
     settings_read_question = "Read the configuration again?", "重新读取配置？";
-    settings_read_nothing = "No key differs from what holds.", "没有变化的键。";
+    settings_read_nothing = "No key differs from the settings in force.", "没有变化的键。";
     settings_read_live = "at once", "立即生效";
     settings_read_restart(names) = "after a restart of {names}", "{names} 重启后生效";
     settings_read_supervisor = "with the next start of the supervisor", "supervisor 下次启动后生效";
@@ -50,7 +50,7 @@ texts! {
     settings_was_read = "The configuration was read.", "配置已读取。";
     settings_log = "Log level…", "日志级别…";
     settings_log_question = "Log more for 10 minutes?", "在 10 分钟内记录更多日志？";
-    settings_log_means = "Then each process goes back by itself. “debug” names users and channels; “trace” slows a busy node.", "之后各进程会自动恢复。“debug”会记录用户和频道的名称；“trace”会使繁忙的节点变慢。";
+    settings_log_means = "After that, each process returns to its normal level. “debug” names users and channels; “trace” slows a busy node.", "之后各进程会自动恢复。“debug”会记录用户和频道的名称；“trace”会使繁忙的节点变慢。";
     settings_log_of = "Process", "进程";
     settings_log_all = "all", "全部";
     settings_log_level = "Level", "级别";
@@ -58,7 +58,7 @@ texts! {
     settings_log_done(what) = "For 10 minutes: {what}", "10 分钟内有效：{what}";
     settings_bundle = "Support bundle", "支持信息包";
     settings_bundle_for = "One file for somebody who helps you.", "提供给协助您的人的一个文件。";
-    settings_bundle_has = "It has versions, states, events, the last 500 lines of each log, metrics and these settings. It has no message texts, no tokens and no secrets. Names of users and channels in logs are replaced by signs; look at it before you give it away.", "包含版本、状态、事件、各日志的最后 500 行、指标和这些设置。不包含消息内容、令牌和密钥。日志中的用户和频道名称会被替换为代号；提供给他人之前请先查看。";
+    settings_bundle_has = "It has versions, states, events, the last 500 lines of each log, metrics and these settings. It has no message texts, no tokens and no secrets. Names of users and channels in logs are replaced by pseudonyms; look at it before you give it away.", "包含版本、状态、事件、各日志的最后 500 行、指标和这些设置。不包含消息内容、令牌和密钥。日志中的用户和频道名称会被替换为代号；提供给他人之前请先查看。";
     settings_bundle_do = "Download", "下载";
     settings_not_done(why) = "Nothing was changed: {why}", "未做任何更改：{why}";
 }
@@ -103,7 +103,7 @@ struct SettingsPage<'a> {
     instances: Vec<String>,
     levels: [&'static str; 5],
     ask: String,
-    /// Address to return to from a question.
+    /// Address to return to from a dialog.
     back: String,
 }
 

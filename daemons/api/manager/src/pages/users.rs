@@ -39,7 +39,7 @@ texts! {
     device_of_system = "System", "系统";
     device_of_type(number) = "Device type {number}", "设备类型 {number}";
     gateway_is_silent = "The gateway does not say who is connected: it is being replaced, or of an earlier version. Look at Processes.", "网关未提供连接信息：可能正在重启，或版本较旧。请查看“进程”。";
-    cluster_is_silent = "The cluster does not answer: who is offline is missing here. This page goes on by itself.", "cluster 没有响应：此处缺少离线用户。页面会自动恢复。";
+    cluster_is_silent = "The cluster does not answer: offline users are missing here. This page goes on by itself.", "cluster 没有响应：此处缺少离线用户。页面会自动恢复。";
     worker_is_silent(name) = "{name} does not answer: what it knows is missing here. This page goes on by itself.", "{name} 没有响应：此处缺少它的数据。页面会自动恢复。";
 }
 

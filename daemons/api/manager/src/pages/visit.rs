@@ -1,4 +1,5 @@
-//! The operator who opens a page, with session, language and colours. Every page starts with a [`Visit`], and every change with an [`Order`].
+//! Request extractors of the pages. Every page handler takes a [`Visit`]: the signed-in operator with session, language and theme. Every handler that
+//! changes something takes an [`Order`]: a submitted form.
 
 use std::net::IpAddr;
 
@@ -22,24 +23,24 @@ use super::sentences::in_english;
 use super::{Pages, assets, login, names};
 use crate::limits::FORM_BYTES_MAX;
 
-/// A part of a page that the script loads again and again: its name, and a function that renders it.
+/// A part of a page that the browser script (`assets/live.js`) polls for updates: its name, and a function that renders it.
 pub type Part<'a> = (&'static str, &'a dyn Fn() -> askama::Result<String>);
 
 /// Maximum length of a message to an operator. Unit: characters.
 const SAID_MAX: usize = 290;
-/// Maximum length of a quoted text in it. Unit: characters.
+/// Maximum length of a text that is quoted in such a message. Unit: characters.
 const QUOTED_MAX: usize = 200;
 /// Maximum length of the address of a suggested next step. A longer one is left out.
 const NEXT_BYTES_MAX: usize = 100;
 
-/// Data about a reader that needs no sign-in.
+/// Request data that is available without sign-in.
 #[derive(Debug, Clone)]
 pub struct Look {
     /// Language of the reader: `{{ v.t.users() }}`.
     pub t: Lang,
     /// `light`, `dark`, or empty for the setting of the reader's system.
     pub theme: &'static str,
-    /// Path and query, without the parameters of the script.
+    /// Path and query, without the `parts` parameter that the polling script adds.
     pub here: String,
     /// The request came over HTTPS.
     pub secure: bool,
@@ -79,7 +80,7 @@ impl Look {
     }
 }
 
-/// Returns the address without the parameters of the script.
+/// Returns path and query without the `parts` parameter.
 fn here(uri: &Uri) -> String {
     let own = |pair: &&str| !pair.is_empty() && !pair.starts_with("parts=");
     let rest = uri.query().unwrap_or_default().split('&').filter(own).collect::<Vec<_>>();
@@ -105,11 +106,11 @@ pub struct Visit {
     pub said: String,
     /// Suggested next step, shown after the result: a text and its address.
     pub next: Option<(String, String)>,
-    /// The node that serves, and answers this request.
+    /// The serving node, which answers this request.
     pub node: u16,
     /// The node whose address the reader has opened.
     pub at: u16,
-    /// Ledger for the orders.
+    /// Audit log in which orders are recorded.
     pub(super) ledger: Ledger,
     /// See `SignIn::mark_of_cookies`.
     pub(super) mark: String,
@@ -141,7 +142,7 @@ where
         let mark = sign_in.mark_of_cookies();
         let session = cookie(&parts.headers, &look.session_cookie(&mark));
         let Some((operator, session)) = session.and_then(|session| Some((sign_in.visitor(&session)?, session))) else {
-            // After a form the operator continues at the overview, because the address of a form is no page.
+            // If a form was submitted, go to the overview after sign-in, because the form's target cannot be opened as a page.
             let look = if parts.method == Method::GET { look } else { Look { here: "/web/".to_owned(), ..look } };
             // On this status, the script loads the whole page again.
             return Err(if asked.is_some() { StatusCode::UNAUTHORIZED.into_response() } else { login::page(&pages, &look) });
@@ -161,7 +162,8 @@ where
 }
 
 impl Visit {
-    /// Returns whether the operator may change this kind of thing (`Rights`). Others see no button for it. `*`: everything without a kind of its own.
+    /// Returns whether the operator may change this kind of thing (`Rights`). Operators without the right see no button. `*` covers everything that
+    /// has no right of its own.
     pub(crate) fn may(&self, resource: &str) -> bool {
         self.operator.rights.change(resource)
     }
@@ -237,7 +239,8 @@ impl Visit {
         if changed.is_empty() { StatusCode::NOT_MODIFIED.into_response() } else { Html(changed).into_response() }
     }
 
-    /// Sets the status 404 for a page about something that does not exist. Parts keep their status, so that the script goes on: it may exist later.
+    /// Sets the status 404 for a page about something that does not exist. Requests for parts keep their status, so that the script keeps polling:
+    /// the object may appear later.
     pub(crate) fn missing(&self, mut response: Response) -> Response {
         if self.is_whole() && response.status() == StatusCode::OK {
             *response.status_mut() = StatusCode::NOT_FOUND;
@@ -264,7 +267,7 @@ impl Visit {
         response
     }
 
-    /// Returns a name to show by itself, so that it cannot be confused with another.
+    /// Returns a name for display, with invisible characters marked, so that it cannot be confused with another name.
     #[expect(clippy::unused_self, reason = "templates reach it through the visit")]
     pub(crate) fn name(&self, name: &str) -> String {
         names::shown(name)
@@ -291,7 +294,7 @@ pub(crate) fn moment(ms: i64) -> String {
     format!("<time datetime=\"{full}\" title=\"{full}\">{} UTC</time>", minute(ms))
 }
 
-/// Escapes a sentence for a page. Each time in it, as [`minute`] writes it before ` UTC`, becomes a [`moment`].
+/// Escapes a sentence for a page. Each timestamp in the format of [`minute`] that is followed by ` UTC` becomes a [`moment`].
 fn timed(text: &str) -> String {
     let (mut html, mut parts) = (String::new(), text.split(" UTC").peekable());
     while let Some(part) = parts.next() {
@@ -374,7 +377,7 @@ impl Order {
         self.fields.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
     }
 
-    /// Returns an answer if the operator may not change this kind of thing ([`Visit::may`]).
+    /// Returns a refusal if the operator may not change this kind of thing ([`Visit::may`]).
     pub(crate) fn refuse(&self, resource: &'static str) -> Option<Response> {
         (!self.visit.may(resource)).then(|| self.back(&self.visit.t.not_allowed(resource)))
     }

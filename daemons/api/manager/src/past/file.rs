@@ -1,4 +1,5 @@
-//! File of the ring. If it cannot be written, the api continues with the ring in memory, and writes the whole ring when that is possible again.
+//! Stores the ring buffer of the node's history in a file. If a write fails, the api continues with the ring in memory, and rewrites the whole file
+//! as soon as it can.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -12,7 +13,7 @@ use super::ring::Ring;
 #[derive(Debug)]
 pub(crate) struct Store {
     path: PathBuf,
-    /// Open while the file contains the whole ring.
+    /// `None` if the file is missing or out of date, and must be rewritten.
     file: Option<File>,
     /// The last write failed, and this was logged.
     failed: bool,
@@ -136,7 +137,7 @@ mod tests {
         assert_eq!([NOW, NOW + 10].map(|at| known(&ring, at)), [Some(4.0), Some(5.0)]);
     }
 
-    /// The sample was written by the first version. Never change it.
+    /// The test file was written by the first version. Never change that file.
     #[test]
     fn the_first_version_is_read() {
         let sample = fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/past/v1.gz")).unwrap();

@@ -1,4 +1,4 @@
-//! Calculates the values of a sample from the metrics of processes. Pure: the caller passes metrics and time.
+//! Calculates the values of a sample from the metrics of processes. Does no I/O: the caller passes metrics and time.
 //!
 //! Counters start at 0 with each start of a process. When a process is gone, its connections count as dropped.
 
@@ -57,7 +57,7 @@ struct Said {
     dropped: f64,
     syncs: f64,
     sync_us: f64,
-    /// SENDACKs by the upper bound of their time. Each number includes the buckets before it.
+    /// Cumulative histogram of SENDACK latency, as pairs of upper bound and count.
     acks: Vec<(f64, f64)>,
 }
 
@@ -100,7 +100,8 @@ fn growth(now: f64, before: f64) -> f64 {
 /// Last metrics of the processes.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
-    /// Clients at the end of the previous api process, and the time, in s since 1970. They were disconnected if the gateway has started since.
+    /// Last client count that the previous api process recorded, and its time in s since 1970. If the gateway started after that time, these clients
+    /// count as dropped.
     pub before: Option<(f64, f64)>,
     last: HashMap<InstanceName, Said>,
     /// Generation and processor time of each process. Unit: ms.
@@ -111,7 +112,7 @@ pub(crate) struct Meter {
 }
 
 impl Meter {
-    /// Calculates the values of this sample. `alive`: running processes, also those that did not answer. `at_s`: time of a monotonic clock.
+    /// Calculates the values of this sample. `alive`: running processes, including those that did not answer. `at_s`: time of a monotonic clock.
     pub(super) fn read(&mut self, pages: &[ProcessMetrics], alive: &[InstanceName], status: Option<&Snapshot>, at_s: f64) -> Values {
         let mut values = Values::default();
         let mut acks: Vec<(f64, f64)> = Vec::new();
@@ -158,7 +159,7 @@ impl Meter {
         values
     }
 
-    /// Calculates the messages per second on all nodes. A new gateway counts from its second sample on.
+    /// Calculates the messages per second on all nodes. A new gateway is included from its second sample on.
     pub(super) fn traffic(&mut self, values: &mut Values, gateways: &[ConnectionsReply], at_s: f64) {
         let now: Vec<Traffic> = gateways.iter().filter_map(|one| one.traffic).collect();
         let is_known = !now.is_empty() && now.len() == gateways.len();
@@ -309,7 +310,7 @@ mod tests {
         // The second node now has another gateway. A third gateway is back, with its earlier counters.
         assert_eq!(read(&[gateway(1, 650), gateway(3, 5), gateway(4, 9_000)], 20.0), [5.0, 10.0]);
         let old = ConnectionsReply::default();
-        assert!(read(&[gateway(1, 700), old], 30.0)[0].is_nan(), "one does not say it");
+        assert!(read(&[gateway(1, 700), old], 30.0)[0].is_nan(), "one gateway reports no traffic counters");
     }
 
     #[test]

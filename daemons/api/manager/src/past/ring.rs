@@ -1,7 +1,7 @@
-//! The ring of the history. Its bytes in memory are the same as in its file (`docs/storage.md` §6).
+//! Ring buffer for the node's history. Its bytes in memory are the same as in its file (`docs/storage.md` §6).
 //!
-//! The time of a row determines its position, and the row contains this time. So no write position must be stored, old rows are recognized by their
-//! time, and a clock that jumps overwrites only a few rows. Pure: [`super::file`] reads and writes.
+//! The time of a row determines its position, and the row contains this time. So no write position needs to be stored, old rows are recognized by
+//! their time, and a clock that jumps overwrites only a few rows. Does no I/O: [`super::file`] reads and writes the file.
 
 use wk_business::text::fnv1a64;
 
@@ -45,7 +45,7 @@ impl Tier {
 
 /// The bytes are not a ring of this version.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("it is no history of this version")]
+#[error("not a history file of this version")]
 pub(crate) struct Foreign;
 
 /// The rows of both tiers.
@@ -94,7 +94,7 @@ impl Ring {
         (tier.row_time(from_s)..=to_s).step_by(tier.step_s as usize).map(move |at_s| self.get(tier, at_s))
     }
 
-    /// Stores the values of a sample, and updates the row of the coarse tier that contains it. Returns the changed bytes.
+    /// Stores the values of a sample, and updates the row of the coarse tier that contains it. Returns the byte ranges that have changed.
     pub(super) fn put(&mut self, at_s: u32, values: &Values) -> [std::ops::Range<usize>; 2] {
         let fine = self.write(FINE, at_s, values);
         let begin = COARSE.row_time(at_s);

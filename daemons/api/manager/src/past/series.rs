@@ -11,9 +11,9 @@ pub(crate) const COLUMNS: usize = 40;
 pub(crate) enum Series {
     /// Client connections.
     Clients = 0,
-    /// SENDs a second.
+    /// SENDs per second.
     Sends = 1,
-    /// RECVs a second.
+    /// RECVs per second.
     Deliveries = 2,
     /// Connections that this node closed although their clients wanted to keep them: they were too slow, or their gateway ended.
     Dropped = 3,
@@ -23,13 +23,13 @@ pub(crate) enum Series {
     AckP99 = 5,
     /// SENDs that failed because of a timeout.
     Late = 6,
-    /// Connections accepted a second.
+    /// Connections accepted per second.
     Accepted = 7,
-    /// Bytes a second from clients.
+    /// Bytes per second from clients.
     BytesIn = 8,
-    /// Bytes a second to clients.
+    /// Bytes per second to clients.
     BytesOut = 9,
-    /// Messages stored a second.
+    /// Messages stored per second.
     Stored = 10,
     /// Size of both databases. Unit: bytes.
     Disk = 11,
@@ -37,13 +37,13 @@ pub(crate) enum Series {
     DiskFree = 12,
     /// Time of one sync of the log. Unit: s.
     Sync = 13,
-    /// Requests to the HTTP API a second.
+    /// Requests to the HTTP API per second.
     Requests = 14,
-    /// Requests a second that failed or were refused.
+    /// Requests per second that failed, or were rejected because the node was unavailable.
     Failed = 15,
     /// Messages that wait for webhooks.
     Webhooks = 16,
-    /// Disk usage of the node: data, log, and logs of processes. Unit: bytes.
+    /// Disk usage of the node: data, raft log, and log files of processes. Unit: bytes.
     Taken = 17,
     /// Size of the data disk. Unit: bytes.
     DiskSize = 18,
@@ -51,13 +51,13 @@ pub(crate) enum Series {
     DiskUsed = 19,
     /// Memory of all processes of a daemon, in the order of [`DAEMONS`]. Unit: bytes.
     Memory = 20,
-    /// Processor time of all processes of a daemon a second, in the order of [`DAEMONS`]. Unit: s.
+    /// Processor time per second of all processes of a daemon, in the order of [`DAEMONS`]. Unit: s.
     Cpu = 28,
-    /// Client connections of all nodes, where there are several.
+    /// Client connections of all nodes. Recorded only in a cluster.
     ClientsOfAll = 36,
-    /// SENDs a second on all nodes, where there are several.
+    /// SENDs per second on all nodes. Recorded only in a cluster.
     SendsOfAll = 37,
-    /// RECVs a second on all nodes, where there are several.
+    /// RECVs per second on all nodes. Recorded only in a cluster.
     DeliveriesOfAll = 38,
 }
 

@@ -21,7 +21,8 @@ const STARTTLS: u16 = 587;
 /// Port for mail with TLS from the first byte.
 const TLS: u16 = 465;
 
-/// Sends a message to all addresses, on a blocking thread. Returns the addresses that did not get it, with the reasons. Empty: all did.
+/// Sends a message to all addresses, on a blocking thread. Returns the addresses that did not get it, with the reasons, or an empty text if all got
+/// it.
 ///
 /// # Errors
 /// No address got it.
@@ -35,7 +36,7 @@ pub(super) async fn send(to: &AlertReceiver, message: &AlertMessage) -> Result<S
 fn post(url: &Url, mail: &Message) -> Result<String, String> {
     let (envelope, text) = (mail.envelope(), mail.formatted());
     let mut server = SmtpTransport::from_url(url.as_str()).map_err(|err| told(url, &err))?.timeout(Some(ALERT_MAIL_STEP));
-    // A path in the URL replaces the name of this machine.
+    // If the URL has a path, that path is used as the EHLO name instead of this machine's name.
     if let Some(from) = envelope.from().filter(|_| url.path().len() < 2) {
         let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         server = server.hello_name(hello(host.trim(), from.domain()));
@@ -56,7 +57,7 @@ fn post(url: &Url, mail: &Message) -> Result<String, String> {
     if taken { Ok(refused) } else { Err(refused) }
 }
 
-/// Returns the name for the greeting of the mail server. Many accept only a full name with a domain.
+/// Returns the host name for the SMTP greeting (EHLO). Many mail servers accept only a fully qualified name.
 fn hello(host: &str, domain: &str) -> ClientId {
     let is_name = !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.'));
     match host {
@@ -85,7 +86,7 @@ fn told(url: &Url, err: &Error) -> String {
 }
 
 pub(super) fn compose(to: &AlertReceiver, url: &Url, message: &AlertMessage) -> Result<Message, String> {
-    let mailbox = |text: &str| text.parse::<Mailbox>().map_err(|err| format!("{text} is no address: {err}"));
+    let mailbox = |text: &str| text.parse::<Mailbox>().map_err(|err| format!("{text} is not a mail address: {err}"));
     let (user, first) = (url.username().replace("%40", "@"), to.to.first().map_or("", String::as_str));
     let from = mailbox([to.from.as_str(), &user, first].into_iter().find(|from| from.contains('@')).unwrap_or_default())?;
     let by_machine = HeaderValue::new(HeaderName::new_from_ascii_str("Auto-Submitted"), "auto-generated".to_owned());

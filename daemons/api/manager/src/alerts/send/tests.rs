@@ -1,4 +1,4 @@
-//! Messages to receivers that listen on this machine.
+//! Tests sending alerts to receivers that listen on this machine.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

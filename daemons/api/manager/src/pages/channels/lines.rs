@@ -1,4 +1,4 @@
-//! Messages of a channel as rows: stored messages, gaps of deleted ones, and payloads as readable text.
+//! Turns the messages of a channel into table rows. Shows gaps where messages were deleted, and makes payloads readable.
 
 use serde_json::Value;
 use wk_business::dto::MessageResp;
@@ -10,7 +10,7 @@ use crate::pages::users::address_of;
 
 /// Maximum length of a text on the page. Unit: characters.
 const TEXT_MAX: usize = 2_000;
-/// Number of bytes that are shown of a payload that is no text.
+/// Number of bytes that are shown of a binary payload.
 const BYTES_SHOWN: usize = 32;
 
 /// A row of the list.
@@ -47,7 +47,8 @@ pub(super) enum Says {
     Other(String, String),
 }
 
-/// Creates the rows of a page, newest first. `messages`: ascending. `end`: the sequence after the last message of the page, to detect a gap there.
+/// Creates the rows of a page, newest first. `messages` must be sorted oldest first. `end` is the first sequence after the page; it reveals deleted
+/// messages at the end of the page.
 pub(super) fn lines(messages: Vec<MessageResp>, end: u64, open: bool, t: Words) -> Vec<HistoryRow> {
     let (mut lines, mut next) = (Vec::new(), end);
     for message in messages.into_iter().rev() {

@@ -54,7 +54,7 @@ struct Rows {
     /// Start of the next page. Empty: there is none.
     next: String,
     by_id: bool,
-    /// The time was too short to check all channels, so the next page may have rows even if this one has none.
+    /// Time ran out before all channels were checked, so the next page may have rows even if this one has none.
     partial: bool,
     /// Number of hidden channels of the chat demo.
     of_demo: u64,
@@ -101,7 +101,7 @@ async fn find(pages: &Pages, (q, kind): (&str, u8), after: &str, demo: bool) -> 
         without_demo: q.is_empty() && !demo,
         ..Default::default()
     };
-    // The position of a list by id has no meaning in the other order, so the next page is sorted by id too.
+    // If the previous page was sorted by id, this page must be too: a page position is valid only for one sort order.
     let newest = if after.starts_with(BY_ID) { None } else { newest(pages, request.clone()).await? };
     let by_id = newest.is_none();
     let reply = match newest {
@@ -121,7 +121,7 @@ async fn find(pages: &Pages, (q, kind): (&str, u8), after: &str, demo: bool) -> 
 /// Prefix of the position of a page that is sorted by id.
 const BY_ID: &str = "id-";
 
-/// Reads a page sorted by the newest message. `None`: there are too many channels for that, or no time.
+/// Reads a page sorted by the newest message. `None`: there are too many channels to sort, or the cluster is overloaded.
 async fn newest(pages: &Pages, request: pb::ChannelsRequest) -> Result<Option<pb::ChannelsReply>, NodeError> {
     match pages.monitor.channels(request).await {
         Err(NodeError::Cluster(err)) if matches!(err.code(), pb::Code::TooLarge | pb::Code::Overloaded) => Ok(None),

@@ -1,4 +1,4 @@
-//! Names of channels: people see `ann` and `ben`, the storage has `ben@ann`.
+//! Converts between channel ids and the names that pages show. For example, the one-to-one chat `ben@ann` is shown as `ann · ben`.
 
 use wk_business::actions::Channel;
 use wk_proto::cluster::v1 as pb;
@@ -9,7 +9,7 @@ use super::texts::Words;
 use crate::pages::names::shown;
 use crate::pages::path;
 
-/// A channel of a page. One of type 1 is a pair, or stands for the allow and deny lists of one user.
+/// A channel shown on a page. A channel of type 1 is either a one-to-one chat (a *pair*), or holds the allow and deny lists of one user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Name {
     pub(super) id: String,
@@ -35,7 +35,7 @@ impl Name {
         Some(if a < b { (a, b) } else { (b, a) })
     }
 
-    /// Returns whether this is no channel, but the lists of users who may write to one user.
+    /// Returns whether this channel only holds one user's allow and deny lists.
     pub(super) fn is_of_user(&self) -> bool {
         self.kind == ChannelType::PERSON && self.pair().is_none()
     }
@@ -90,7 +90,7 @@ impl Name {
     }
 }
 
-/// Returns the name of a user to show in a sentence. The server's own account gets a general name.
+/// Returns the name of a user to show in a sentence. The system account is shown as "the server".
 pub(super) fn person(uid: &str, t: Words) -> String {
     if uid.is_empty() || uid == SYSTEM_UID { t.the_server().to_owned() } else { shown(uid) }
 }

@@ -1,5 +1,5 @@
 //! The page of one channel: its properties, one of its lists of users, and its newest messages. Only one page of each is read, so the cost does not
-//! depend on the size.
+//! depend on the channel's size.
 
 use askama::Template;
 use axum::extract::{Path, State};
@@ -47,7 +47,7 @@ struct One<'a> {
 
 struct Read {
     info: Option<pb::ChannelInfoRow>,
-    /// Length and reason of a ban. `None`: it is not banned.
+    /// Duration and reason of a ban. `None`: the channel is not banned.
     ban: Option<String>,
     /// Lengths of [`LISTS`].
     counts: [u64; 3],
@@ -104,7 +104,7 @@ impl Read {
         self.info.as_ref().is_some_and(|info| info.disband)
     }
 
-    /// Describes the limits of the storage that apply.
+    /// Describes the retention limits of the channel.
     fn kept(&self, t: Words) -> Option<String> {
         let limits = self.extent.as_ref()?.limits.unwrap_or_default();
         let set = |limit: Option<u64>| limit.filter(|limit| *limit > 0);
@@ -145,7 +145,7 @@ pub(super) async fn show(State(pages): State<Pages>, Path((kind, Part(id))): Pat
     if is_there { response } else { v.missing(response) }
 }
 
-/// Returns the token with which an address shows the texts of a channel. It is valid only in this session, and operators get it only by
+/// Returns the token that a URL must carry to show the message texts of a channel. It is valid only in this session, and operators get it only by
 /// sending a form.
 pub(super) fn seal(pages: &Pages, visit: &Visit, name: &Name) -> String {
     pages.sign_in.form(&format!("texts\n{}\n{}\n{}", visit.form, name.kind.0, name.id))
@@ -195,7 +195,7 @@ async fn read(pages: &Pages, look: &Look<'_>) -> Result<Read, NodeError> {
     })
 }
 
-/// Reads a page of the list. Second: whether there are more users.
+/// Reads a page of the list. Also returns whether there are more users.
 async fn users(node: &dyn Node, look: &Look<'_>) -> Result<(Vec<Reader>, bool), NodeError> {
     if look.list == pb::List::Subscribers {
         let page = readers::page(node, &look.name.key(), look.after, ROWS).await?;
@@ -230,7 +230,7 @@ async fn messages(pages: &Pages, look: &Look<'_>) -> Result<Vec<wk_business::dto
     Ok(messages)
 }
 
-/// Returns the number of messages in a channel, without deleted ones as far as they are counted.
+/// Returns the number of messages in a channel, minus the deleted ones that `head` records.
 pub(super) fn kept(head: &pb::Head) -> u64 {
     if head.last == 0 { 0 } else { (u64::from(head.last) + 1).saturating_sub(head.first.into()).saturating_sub(head.gone.into()) }
 }

@@ -1,4 +1,4 @@
-//! Changes to channels by operators. They use the functions behind the HTTP API.
+//! Handles the forms with which operators change channels. The handlers call the same functions as the HTTP API.
 
 use axum::extract::{FromRef, FromRequest, Request, State};
 use axum::response::Response;
@@ -25,7 +25,7 @@ use crate::pages::{Pages, bars, sentences};
 /// Right that all these changes need (`Visit::may`).
 const RIGHT: &str = "*";
 
-/// A form that changes a channel, sent by an operator with that right.
+/// A form that changes a channel, sent by an operator who has [`RIGHT`].
 pub(super) struct Change {
     order: Order,
     name: Name,
@@ -140,7 +140,7 @@ pub(super) async fn send(State(pages): State<Pages>, Change { order, name, t }: 
         from_uid: from.to_owned(),
         channel_id: to.to_owned(),
         channel_type: name.kind.0,
-        // Number of the form, so that a form that is sent twice creates only one message.
+        // The form carries a unique number, so that a form that is sent twice creates only one message.
         client_msg_no: order.field("number").to_owned(),
         payload: Blob(payload),
         ..MessageSend::default()

@@ -9,7 +9,7 @@ const ON_THEIR_WAY: u64 = 1_000;
 /// A node that has not answered a leader for this time counts as away. It is asked several times a second. Unit: ms.
 const AWAY_MS: u64 = 3_000;
 
-/// State of the cluster, a log or a copy. The worst state of a log is that of the cluster.
+/// State of the cluster, a log or a copy. The cluster has the state of its worst log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Health {
     Whole,
@@ -47,7 +47,7 @@ pub(super) enum Kind {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Node {
     pub(super) id: u32,
-    /// Number of entries that it lacks, in the log where it lacks most.
+    /// Largest number of entries that this node lacks in any log.
     pub(super) lacks: u64,
 }
 
@@ -130,7 +130,7 @@ pub(super) mod tests {
         pb::Group { id, kind, term: 2, leader, last_log: 5_000, applied: 5_000, open: true, copies }
     }
 
-    /// Three nodes. The copies of the third one have this many entries, and it has been silent for this time.
+    /// Status of three nodes. The third node has `has` entries in each log, and has not answered for `silent_ms`.
     pub(in super::super) fn three(has: u64, silent_ms: u64) -> pb::StatusReply {
         let copies = || vec![copy(1, 5_000, 0), copy(2, 4_990, 40), copy(3, has, silent_ms)];
         let unused = pb::Group { id: 4, kind: "channel".into(), ..pb::Group::default() };

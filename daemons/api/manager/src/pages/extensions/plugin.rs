@@ -1,4 +1,4 @@
-//! The page of one plugin: its calls, its log, the users it answers for, and orders for operators.
+//! The page of one plugin: its calls, its log, the users bound to it, and the actions (*orders*) that operators can take.
 
 use askama::Template;
 use axum::extract::{Path, State};
@@ -23,14 +23,14 @@ use crate::pages::{Pages, names, nowhere, path};
 texts! {
     plugin_configure = "Configure…", "配置…";
     plugin_configure_question(name) = "Configure {name}", "配置 {name}";
-    plugin_configure_means = "It hears of it at once. An empty field takes the plugin's own default.", "立即生效。留空则使用插件的默认值。";
+    plugin_configure_means = "The plugin gets the new settings at once. An empty field selects the plugin's own default.", "立即生效。留空则使用插件的默认值。";
     plugin_configure_do = "Save", "保存";
-    plugin_default = "as the plugin has it", "使用插件默认值";
+    plugin_default = "the plugin's default", "使用插件默认值";
     plugin_yes = "yes", "是";
     plugin_no = "no", "否";
     plugin_restart = "Restart…", "重启…";
     plugin_restart_question(name) = "Restart {name}?", "重启 {name}？";
-    plugin_restart_means = "Its routes answer again after a moment. Messages wait for it as long as its calls may take.", "它的接口稍后恢复。消息会在调用时限内等待它。";
+    plugin_restart_means = "Its routes answer again after a moment. Messages wait for it until its calls time out.", "它的接口稍后恢复。消息会在调用时限内等待它。";
     plugin_restart_do = "Restart", "重启";
     plugin_start = "Start using", "启用";
     plugin_stop = "Stop using…", "停用…";
@@ -49,7 +49,7 @@ texts! {
     plugin_does = "Does", "功能";
     plugin_external = "Started by hand: it is neither restarted nor ended.", "手动启动：不会被重启或结束。";
     plugin_method = "Call", "调用";
-    plugin_median = "Half take", "中位耗时";
+    plugin_median = "Median", "中位耗时";
     plugin_waiting = "Waiting", "等待中";
     plugin_dropped = "Given up", "已放弃";
     plugin_log = "What it printed last", "最近的输出";
@@ -62,7 +62,7 @@ texts! {
     plugin_bind = "Let it answer", "由它回复";
     plugin_unbind = "Take away", "取消";
     plugin_configured(name) = "{name} is configured.", "{name} 已配置。";
-    plugin_configured_later(name) = "{name} is configured. It hears of it when it is connected.", "{name} 已配置，连接后生效。";
+    plugin_configured_later(name) = "{name} is configured. It gets the new settings when it connects.", "{name} 已配置，连接后生效。";
     plugin_restarted(name) = "{name} has started.", "{name} 已启动。";
     plugin_disabled(name) = "{name} is stopped.", "{name} 已停用。";
     plugin_removed(name) = "{name} was removed.", "{name} 已移除。";
@@ -109,7 +109,7 @@ pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, v
     let log = pb::LogRequest { no: name.clone(), lines: LOG_LINES };
     let log = known(async { Ok(pages.plugins.call(|mut host| async move { host.log(log).await }).await?.lines) });
     let after = v.asked("after");
-    // Users are outside of the part that the script reloads.
+    // The part that the page's script reloads does not include the users, so skip them for such a request.
     let users = async { if v.is_part("all") { Err(String::new()) } else { users(&pages, &name, &after).await } };
     let (found, log, users) = tokio::join!(plugins(&pages, &name), log, users);
     let t = v.t;

@@ -1,4 +1,4 @@
-//! The configuration of a plugin as a form, created from the fields that the plugin defines. Pure.
+//! The configuration of a plugin as a form, created from the fields that the plugin defines. Does no I/O.
 
 use serde_json::{Map, Value};
 use wk_proto::plugin::v1::Plugin;

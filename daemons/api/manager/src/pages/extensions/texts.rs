@@ -1,4 +1,4 @@
-//! Descriptions of the states of webhooks and plugins. Pure.
+//! Descriptions of the states of webhooks and plugins. Does no I/O.
 
 use wk_proto::api::v1::{Endpoint, EndpointState, RetryDeadReply};
 use wk_proto::plugin::v1::{Plugin, Status};
@@ -8,7 +8,7 @@ use crate::pages::visit::short;
 
 texts! {
     webhooks = "Webhooks", "Webhook";
-    webhooks_are_for = "Your backend hears of every message, of receivers who were not there, and of users who come and go. What it does not take waits for it.", "后端可以收到每条消息、离线接收者和用户上下线的通知。未被接收的通知会保留等待。";
+    webhooks_are_for = "Your backend is notified of every message, of offline receivers, and of users who connect or disconnect. Events that it does not accept are kept and retried.", "后端可以收到每条消息、离线接收者和用户上下线的通知。未被接收的通知会保留等待。";
     webhook_none = "No backend is told of messages yet", "还没有后端接收消息通知";
     webhook_fine = "takes everything", "接收正常";
     webhook_away(time) = "away for {time}", "离线 {time}";
@@ -24,18 +24,18 @@ texts! {
     webhook_head_behind(name, time) = "{name} is {time} behind", "{name} 落后 {time}";
     webhook_head_dead(name) = "{name} never took some events", "{name} 有一些事件从未被接收";
     webhook_kept = "Nothing is lost: what it does not take waits, and is sent in order when it is back.", "没有丢失：未接收的事件会保留，恢复后按顺序发送。";
-    webhook_slow = "It gets what waits, oldest first. If it falls further behind, let it answer 200 first and work afterwards.", "积压的事件从最早的开始发送。如果继续落后，请让后端先返回 200 再处理。";
+    webhook_slow = "It gets the waiting events, oldest first. If it falls further behind, let it answer 200 first and work afterwards.", "积压的事件从最早的开始发送。如果继续落后，请让后端先返回 200 再处理。";
     webhook_dead_advice = "Mend the backend, then send them again.", "修复后端后，再次发送即可。";
     webhook_backend = "Backend", "后端";
     waits_message = "1 message", "1 条消息";
     waits_messages(count) = "{count} messages", "{count} 条消息";
     waits_notice = "1 notice", "1 个通知";
     waits_notices(count) = "{count} notices", "{count} 个通知";
-    webhooks_unknown = "Webhooks say nothing now:", "目前无法获知 Webhook 的状态：";
+    webhooks_unknown = "The state of webhooks is unavailable:", "目前无法获知 Webhook 的状态：";
     extension_state = "State", "状态";
     extensions_read_again = "Put this into the configuration file, then read it again:", "写入配置文件后重新读取：";
     plugins = "Plugins", "插件";
-    plugins_unknown = "The plugin host says nothing now:", "插件宿主目前没有响应：";
+    plugins_unknown = "The plugin host does not answer:", "插件宿主目前没有响应：";
     plugin_one = "Plugin", "插件";
     plugin_calls = "Calls", "调用";
     plugin_failed = "Failed", "失败";
@@ -77,13 +77,13 @@ texts! {
     question_unknown = "no failure since the start", "启动以来没有失败";
     question_answered = "answers", "有响应";
     question_away = "does not answer", "无响应";
-    question_misread(why) = "answers, but not as it must: {why}", "有响应，但格式不对：{why}";
+    question_misread(why) = "answers in the wrong format: {why}", "有响应，但格式不对：{why}";
     question_passed = "does not answer: messages are sent without it", "无响应：消息直接发送";
     question_refused = "does not answer: messages are refused", "无响应：消息被拒绝";
     question_verdicts(allowed, refused, changed, silence) = "{allowed} allowed, {refused} refused, {changed} changed, {silence} without an answer", "允许 {allowed}，拒绝 {refused}，修改 {changed}，无响应 {silence}";
 }
 
-/// A state: the class of its mark (`style.css`, `.state`), and its text.
+/// A state as it is shown: the CSS class of its indicator (`.state` in `style.css`), and its text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Shown {
     pub(super) class: &'static str,
@@ -99,7 +99,7 @@ pub(super) fn since(now_ms: i64, ms: u64) -> u64 {
     u64::try_from(now_ms).unwrap_or(0).saturating_sub(ms).max(10_000)
 }
 
-/// Returns the plugin's number, or the name of its file until it has sent its number.
+/// Returns the plugin's id, or its file name if the plugin has not reported its id yet.
 pub(super) fn name(plugin: &Plugin) -> &str {
     if plugin.no.is_empty() { &plugin.name } else { &plugin.no }
 }
@@ -173,13 +173,13 @@ pub(super) fn plugin_sentence(t: Lang, plugin: &Plugin) -> Shown {
     }
 }
 
-/// State of all extensions. `None`: the process that knows it does not answer.
+/// State of all extensions. A field is `None` if the process that has its data does not answer.
 pub(super) struct Mood<'a> {
     pub(super) webhooks: Option<&'a [Endpoint]>,
     pub(super) plugins: Option<&'a [Plugin]>,
-    /// The hook before sending does not answer.
+    /// The `beforeSend` hook does not answer.
     pub(super) away: bool,
-    /// Neither a hook before sending nor a datasource is configured.
+    /// Neither a `beforeSend` hook nor a datasource is configured.
     pub(super) none: bool,
 }
 
@@ -208,7 +208,7 @@ impl Mood<'_> {
     }
 }
 
-/// Formats a time: `340 µs`, `12 ms`. From one second on it is the usual format.
+/// Formats a time: `340 µs`, `12 ms`. Times of one second or more use [`Lang::span`].
 pub(super) fn time(t: Lang, us: u64) -> String {
     let zh = t == Lang::Chinese;
     match us {

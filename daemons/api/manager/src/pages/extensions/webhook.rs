@@ -1,4 +1,4 @@
-//! The page of one webhook: its last requests, its dead letters, and orders for operators.
+//! The page of one webhook: its last requests, its dead letters (events that were given up), and the actions (*orders*) that operators can take.
 
 use askama::Template;
 use axum::extract::{Path, State};
@@ -25,12 +25,12 @@ texts! {
     webhook_test = "Send a test event", "发送测试事件";
     webhook_replay = "Replay from…", "重放…";
     webhook_replay_question(name) = "Send old messages to {name} again?", "向 {name} 重新发送旧消息？";
-    webhook_replay_means = "They go beside the new ones, marked with webhook-replay: 1. Your backend must drop what it knows already.", "旧消息与新消息并行发送，并带有 webhook-replay: 1 标记。后端需要自行去重。";
+    webhook_replay_means = "They are sent alongside new messages, marked with webhook-replay: 1. Your backend must drop duplicates.", "旧消息与新消息并行发送，并带有 webhook-replay: 1 标记。后端需要自行去重。";
     webhook_replay_since = "Messages of the last", "最近的消息";
     webhook_replay_do = "Replay", "重放";
     webhook_skip = "Skip what waits…", "跳过积压…";
-    webhook_skip_question(name) = "Pass over what waits for {name}?", "跳过等待 {name} 的事件？";
-    webhook_skip_means = "It gets what comes from now on. Messages can be replayed later, notices about users are gone.", "之后只接收新事件。消息稍后可以重放，用户通知将被丢弃。";
+    webhook_skip_question(name) = "Skip the events that wait for {name}?", "跳过等待 {name} 的事件？";
+    webhook_skip_means = "It gets only new events from now on. Skipped messages can be replayed later, but notices about users are lost.", "之后只接收新事件。消息稍后可以重放，用户通知将被丢弃。";
     webhook_skip_do = "Skip", "跳过";
     webhook_retry = "Send them again…", "再次发送…";
     webhook_retry_question(name) = "Send again what {name} never took?", "再次发送 {name} 从未接收的事件？";

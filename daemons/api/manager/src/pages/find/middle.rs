@@ -1,5 +1,5 @@
-//! Finds names that contain a text anywhere, in upper or lower case. There is no index for this, so it reads names until the time limit for
-//! a page.
+//! Case-insensitive substring search in user and channel names. There is no index for this, so it scans the names until [`FIND_NAMES_WITHIN`] has
+//! passed.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use wk_types::BUCKETS;
 
 use crate::limits::FIND_NAMES_WITHIN;
 
-/// Number of names in one request, which is the maximum of an answer.
+/// Number of names per request. This is the most that the cluster returns in one answer.
 const PAGE: u32 = 10_000;
 
 /// Names that were found.
@@ -20,7 +20,7 @@ const PAGE: u32 = 10_000;
 pub(super) struct Middle {
     pub(super) users: BTreeSet<String>,
     pub(super) channels: Vec<ChannelRef>,
-    /// Not all names were read.
+    /// True if the search stopped before all names were read.
     pub(super) is_part: bool,
 }
 
@@ -37,7 +37,7 @@ fn has(name: &str, small: &str) -> bool {
     name.to_lowercase().contains(small)
 }
 
-/// Finds users with a token. Second: not all were read.
+/// Finds users with a token. Also returns true if the search stopped before all users were read.
 async fn users(monitor: &dyn Monitor, small: &str, most: usize, until: Instant) -> (BTreeSet<String>, bool) {
     let table = Table::User.into();
     let mut after = None;

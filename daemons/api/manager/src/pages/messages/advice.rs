@@ -1,4 +1,4 @@
-//! Advice for refused messages. Pure.
+//! Advice for refused messages. Does no I/O.
 
 use wk_proto::lifecycle::v1::RefusedMessage;
 use wk_telemetry::trace::HOOK;

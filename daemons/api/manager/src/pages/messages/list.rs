@@ -1,4 +1,4 @@
-//! `/web/messages`: messages of a sender or with a number, up to a time, including refused ones.
+//! `/web/messages`: searches messages by sender, `client_msg_no`, channel and time. The results include refused messages.
 
 use std::cmp::Reverse;
 
@@ -30,7 +30,7 @@ const MINUTE_MS: i64 = 60_000;
 
 texts! {
     messages_title = "Find a message", "查找消息";
-    messages_lead = "By its sender, the number that the app gave it, its channel, and the time up to which it was written. Refused ones are known for a while where trace.messages is true.",
+    messages_lead = "Search by sender, by the number that the app gave the message, by channel, or by time. If trace.messages is true, recently refused messages are found too.",
         "按发送者、应用给出的消息编号、频道以及发送时间上限查找。trace.messages 为 true 时，被拒绝的消息会保留一段时间。";
     messages_found = "These messages fit", "符合条件的消息";
     messages_of(name) = "Messages of {name}", "{name} 的消息";
@@ -173,7 +173,7 @@ async fn stored(pages: &Pages, filter: &Filter<'_>, asked: &Asked) -> Result<(Ve
 }
 
 fn request(filter: &Filter<'_>, asked: &Asked) -> pb::SearchRequest {
-    // An id contains the time of its message, so an unused id can stand for a time.
+    // An id contains the time of its message, so a time can be expressed as a made-up id.
     let at = |ms: i64| pb::Place { message_id: first_id(ms - 1, NodeId(0), 0), ..pb::Place::default() };
     pb::SearchRequest {
         from_uid: filter.from.to_owned(),

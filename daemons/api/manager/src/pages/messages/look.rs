@@ -1,4 +1,4 @@
-//! Finds a message by its id, or by the number that its sender gave it.
+//! Finds a message by its id, or by its *number*: the `client_msg_no` that its sender gave it.
 
 use std::time::Duration;
 
@@ -15,11 +15,11 @@ use crate::pages::{Pages, path};
 
 /// Maximum number of messages that are shown for one rounded id.
 const SEVERAL_MAX: u32 = 20;
-/// Minimum value of an id: all ids made since 2012 are larger. A smaller number may come from a sender.
+/// Minimum value of an id: all ids made since 2012 are larger. A smaller number may be a `client_msg_no`.
 const ID_MIN: i64 = 1 << 57;
 /// Maximum number of channels that one search can check.
 const CHANNELS_MAX: u64 = 10_000;
-/// Timeout of the request for the number of channels. Only the first request may take longer.
+/// Timeout of the request for the number of channels. The first such request may be slower than this; later ones are fast.
 const COUNTED_WITHIN: Duration = Duration::from_millis(200);
 /// Minimum time for a search. Unit: ms.
 const WITHIN_MIN_MS: u128 = 100;
@@ -82,14 +82,14 @@ pub(super) enum SearchResult {
     /// Several messages match: the id was rounded, or several senders used this number.
     Several(Vec<Shown>),
     Missing,
-    /// The time was over. The search can continue after this position.
+    /// Time ran out. The search can continue after this position.
     Later(pb::Place),
     /// The search needs a channel or a sender.
     Which,
     Silent,
 }
 
-/// Finds the message with this id or number. The search stops at the time limit for a page.
+/// Finds the message with this id or number. The search stops after [`FIND_ID_WITHIN`].
 pub(super) async fn find(pages: &Pages, name: &str, wanted: Option<AskedId>, asked: &Asked) -> SearchResult {
     let until = Instant::now() + FIND_ID_WITHIN;
     if !asked.channel.trim().is_empty() {
@@ -173,7 +173,8 @@ async fn by_number(pages: &Pages, number: &str, asked: &Asked, until: Instant) -
     }
 }
 
-/// Searches until `enough` messages were found, all channels were checked, or the time is over. Second: the position where the search can continue.
+/// Searches until `enough` messages were found, all channels were checked, or the time is over. Also returns the position where the search can
+/// continue.
 pub(super) async fn search(
     pages: &Pages,
     mut request: pb::SearchRequest,

@@ -1,4 +1,4 @@
-//! Finds channels by the names that people use: a group by its id, a pair by both names. So nobody has to enter a type.
+//! Finds channels by the names that people use: a group by its id, a one-to-one chat by both uids. This way operators need not enter a channel type.
 
 use wk_business::conversations::answers;
 use wk_business::node::{Node, NodeError};
@@ -47,6 +47,6 @@ mod tests {
         for (name, sender) in [("ann ben", ""), ("ben@ann", ""), ("ann@ben", "carla"), ("ben", "ann")] {
             assert!(is_meant(name, sender, ChannelType::PERSON, &pair), "{name} {sender}");
         }
-        assert!(meant("ben", "").iter().all(|channel| channel.r#type != 1), "of one person there are many chats");
+        assert!(meant("ben", "").iter().all(|channel| channel.r#type != 1), "one name alone does not identify a chat");
     }
 }

@@ -22,7 +22,7 @@ use crate::pages::{Pages, path};
 texts! {
     message_delete_ask = "Delete this message…", "删除此消息…";
     message_delete_question(seq, who, name) = "Delete message {seq} of {who} in {name}?", "删除 {who} 在 {name} 中的消息 {seq}？";
-    message_delete_says = "It goes from the disk and from every history, and nobody can bring it back. Devices that have it keep it, until your app removes it there.",
+    message_delete_says = "It is deleted from the disk and from every history, and nobody can bring it back. Devices that have it keep it, until your app removes it there.",
         "消息会从磁盘和所有历史记录中删除，无法恢复。已收到的设备仍会保留，直到您的应用将其移除。";
     message_delete = "Delete message", "删除消息";
     message_deleted(who) = "The message of {who} was deleted.", "已删除 {who} 的消息。";
@@ -63,7 +63,7 @@ pub(super) async fn delete(State(pages): State<Pages>, order: Order) -> Response
     }
 }
 
-/// Describes the deletion for the ledger. Read the sender before the message is deleted.
+/// Describes the deletion for the ledger. Call this before deleting, because it reads the sender from the message.
 async fn action(pages: &Pages, message_id: i64, (kind, channel): (u8, &str)) -> Action {
     let (id, place) = (message_id.to_string(), Channel { id: channel.to_owned(), r#type: kind });
     let asked = Asked { channel: channel.to_owned(), kind: kind.to_string(), ..Asked::default() };

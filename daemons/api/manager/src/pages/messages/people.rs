@@ -1,4 +1,4 @@
-//! Receivers of a stored message, with what each has received or read, and whether the backend has it.
+//! Lists the receivers of a stored message. Shows whether each has read it, and whether the backend was notified.
 
 use tokio::join;
 use tokio::time::timeout;
@@ -74,13 +74,13 @@ impl Has {
         }
     }
 
-    /// Returns the class of the mark.
+    /// Returns the CSS class of the state indicator.
     pub(super) fn class(self) -> &'static str {
         if matches!(self, Self::Wrote | Self::Read) { "state on" } else { "state" }
     }
 }
 
-/// A webhook endpoint that gets messages, or receivers who were offline.
+/// Delivery state of the message at a webhook endpoint that gets `msg.notify` or `msg.offline`.
 pub(super) struct Told {
     pub(super) text: String,
     pub(super) href: String,
@@ -92,7 +92,7 @@ impl Told {
     /// Describes an endpoint. `None`: it does not get these events.
     fn of(t: Lang, endpoint: &Endpoint, stored_ms: i64) -> Option<Self> {
         let hears = endpoint.events.iter().any(|event| [MSG_NOTIFY, MSG_OFFLINE].contains(&event.as_str()));
-        // Events are delivered in order, and the time of waiting messages is in whole seconds.
+        // Events are delivered in order, so the message still waits unless the oldest waiting event is newer. Times are in whole seconds.
         let waits = endpoint.oldest_ms > 0 && endpoint.oldest_ms <= stored_ms.unsigned_abs().saturating_add(999);
         hears.then(|| Self {
             text: if waits { t.backend_not_yet(&endpoint.name) } else { t.backend_has(&endpoint.name) },

@@ -1,4 +1,5 @@
-//! Searches several channels at once: those that a name may mean, or the conversations of a sender if there are too many channels to check each.
+//! Searches for messages in a list of channels. The list has either the channels that a typed name can mean, or a sender's conversations. The latter
+//! is used when there are too many channels to search all of them.
 
 use std::cmp::Reverse;
 
@@ -16,7 +17,7 @@ use crate::pages::Pages;
 /// Maximum number of conversations that are searched, newest first.
 const TALKS: usize = 50;
 
-/// Does the same as `look::search`, for a request with a sender and no channel.
+/// Searches the sender's newest conversations. The request must have a sender and no channel. Returns the same as `look::search`.
 pub(super) async fn search(
     pages: &Pages,
     request: &pb::SearchRequest,
@@ -48,17 +49,17 @@ pub(super) async fn in_channels(
     Ok(page(found, cut, usize::try_from(request.limit).unwrap_or(usize::MAX)))
 }
 
-/// Returns the newest messages, about `limit`, and the position of the next page. `cut`: messages of this second and before may be missing
-/// in `found`. A page ends between two seconds, because within a second the messages of different channels have no order.
+/// Returns the newest messages, about `limit`, and the position of the next page. `found` may be incomplete for the second `cut` and earlier. A page
+/// ends between two seconds, because within a second the messages of different channels have no order.
 fn page(mut found: Vec<Shown>, cut: Option<i64>, limit: usize) -> (Vec<Shown>, Option<pb::Place>) {
     let second = |message: &Shown| message.stored_ms.div_euclid(1000);
     found.sort_by_key(|message| Reverse((message.stored_ms, message.id)));
     let Some(cut) = cut.max(found.get(limit).map(second)) else { return (found, None) };
     let whole = found.iter().filter(|message| second(message) > cut).count();
-    // If all messages are of one second, further ones of that second are left out.
+    // If no message is newer than `cut`, show those found in that second and skip the rest of it, so that paging always advances.
     let end = if whole > 0 { cut + 1 } else { cut };
     found.retain(|message| second(message) >= end);
-    // An id contains the time of its message, so an unused id can stand for a time.
+    // An id contains the time of its message, so a time can be expressed as a made-up id.
     (found, Some(pb::Place { message_id: first_id(end * 1000 - 1, NodeId(0), 0), ..pb::Place::default() }))
 }
 

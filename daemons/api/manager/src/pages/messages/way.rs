@@ -1,4 +1,4 @@
-//! The way of one message through the node, from the steps that its processes have recorded.
+//! Builds the trace diagram of one message from the steps that the node's processes have recorded.
 
 use wk_proto::lifecycle::v1::Step;
 use wk_types::{Daemon, InstanceName, Reason};
@@ -23,7 +23,7 @@ pub(super) struct TraceRow {
     pub(super) took: String,
     pub(super) x: String,
     pub(super) width: String,
-    /// `wait`: it was with the receivers' devices. `bad`: the message was refused here.
+    /// CSS class. `wait`: time spent waiting for the receivers' devices. `bad`: this step refused the message.
     pub(super) class: &'static str,
 }
 
@@ -32,7 +32,7 @@ pub(super) struct TraceRow {
 pub(super) struct Outcome {
     /// A process has recorded the message.
     pub(super) known: bool,
-    /// The acceptance of the message by this node is recorded. The times below count from it.
+    /// True if the trace includes the step `Accepted`. The times below are measured from that step.
     pub(super) begins: bool,
     pub(super) refused: Option<Reason>,
     /// Time from acceptance to the answer to the sender. Unit: µs.

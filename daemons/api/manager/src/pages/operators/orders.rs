@@ -1,4 +1,4 @@
-//! Actions of the forms about operators.
+//! Handles the forms that create, change and remove operators.
 
 use axum::extract::State;
 use axum::response::Response;
@@ -19,10 +19,10 @@ texts! {
     operator_changed(name) = "{name} was changed.", "已修改 {name}。";
     operator_removed(name) = "{name} was removed.", "已移除 {name}。";
     password_changed = "Your password was changed.", "您的密码已更改。";
-    password_not_yours = "Nothing was changed: this is not your password until now.", "未更改：当前密码不正确。";
+    password_not_yours = "Nothing was changed: this is not your password.", "未更改：当前密码不正确。";
     password_wait(time) = "Nothing was changed: too many attempts. Try again in {time}.", "未更改：尝试次数过多，请在 {time}后重试。";
-    password_weak = "Nothing was changed: a password has 8 to 1,000 signs.", "未更改：密码须为 8 至 1,000 个字符。";
-    name_odd = "Nothing was changed: a name has letters, digits, and . _ - @, 50 signs at most.", "未更改：用户名只能包含字母、数字和 . _ - @，最多 50 个字符。";
+    password_weak = "Nothing was changed: a password has 8 to 1,000 characters.", "未更改：密码须为 8 至 1,000 个字符。";
+    name_odd = "Nothing was changed: a name has letters, digits, and . _ - @, 50 characters at most.", "未更改：用户名只能包含字母、数字和 . _ - @，最多 50 个字符。";
     name_taken(name) = "Nothing was changed: there is a {name} already.", "未更改：{name} 已存在。";
     operator_missing(name) = "Nothing was changed: {name} was not made here, or is gone.", "未更改：{name} 不是在此处创建的，或已被移除。";
     operator_last = "Nothing was changed: nobody else may manage operators.", "未更改：没有其他人可以管理操作员。";
@@ -56,7 +56,7 @@ async fn beside(pages: &Pages, change: impl FnOnce(&SignIn) -> Result<(), MadeEr
     tokio::task::spawn_blocking(move || change(&sign_in)).await.unwrap_or_else(|err| Err(std::io::Error::other(err).into()))
 }
 
-/// Redirects back to the question, with all fields filled in except the password.
+/// Redirects back to the dialog, with all fields filled in except the password.
 fn again(order: &Order, ask: &str, said: &str) -> Response {
     let may: Vec<&str> = [NODE, PEOPLE, OPERATORS, "texts"].into_iter().filter(|task| order.field(task) == "on").collect();
     let start = format!("{HERE}?");

@@ -1,4 +1,4 @@
-//! Age of the last backup, and whether that needs an operator. Pure.
+//! Age of the last backup, and whether that needs an operator. Does no I/O.
 
 use super::needs::Need;
 use super::seen::Sample;
@@ -6,15 +6,15 @@ use crate::pages::cluster::last_backup;
 use crate::pages::lang::{Lang, texts};
 use crate::pages::path;
 
-/// Age of an old backup, which allows for one missed daily backup. Unit: ms.
+/// A backup older than this is reported. The value allows for one missed daily backup. Unit: ms.
 const OLD_MS: u64 = 2 * 86_400_000;
 
 texts! {
-    backup_text = "A broken disk loses everything that no backup has.", "磁盘损坏会丢失未备份的一切。";
+    backup_text = "If the disk fails, everything that is not in a backup is lost.", "磁盘损坏会丢失未备份的一切。";
     see_backup = "Make one", "如何备份";
 }
 
-/// Returns a need if the last backup is old, or if a node in production has none. Test nodes may do without.
+/// Returns a task for the operator if the last backup is old, or if a production node has no backup. Test nodes do not need one.
 pub(super) fn needed(t: Lang, sample: &Sample) -> Option<Need> {
     let made_ms = sample.backup_ms.filter(|_| sample.used)?;
     let age_ms = u64::try_from(sample.now_ms).unwrap_or(0).saturating_sub(made_ms);
@@ -30,7 +30,7 @@ pub(super) fn needed(t: Lang, sample: &Sample) -> Option<Need> {
     })
 }
 
-/// Returns the age for the end of the page, if it needs no operator. `None`: unknown, or already on the page.
+/// Returns the line about the last backup for the bottom of the page. `None` if its time is unknown, or if [`needed`] already reports it.
 pub(super) fn line(t: Lang, sample: &Sample) -> Option<String> {
     let made_ms = sample.backup_ms.filter(|_| needed(t, sample).is_none())?;
     Some(last_backup(t, made_ms, sample.now_ms))
@@ -52,7 +52,7 @@ mod tests {
         let (none, old) = ("There is no backup yet".to_owned(), "The last backup was made 3 d ago".to_owned());
         assert_eq!(said(Some(0), true), (Some(none.clone()), None));
         assert_eq!(said(Some(7), false), (Some(old), None));
-        assert_eq!(said(Some(0), false), (None, Some(none)), "where things are tried it is only said");
+        assert_eq!(said(Some(0), false), (None, Some(none)), "on a test node this is only a note");
         assert!(said(Some(9), true).1.is_some_and(|line| line.contains("24 h")));
         assert_eq!(said(None, true), (None, None), "the cluster daemon is away");
     }

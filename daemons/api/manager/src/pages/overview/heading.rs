@@ -1,4 +1,4 @@
-//! The sentence at the top of the overview: whether clients are affected by a problem. It comes from the state of the processes. Pure.
+//! The sentence at the top of the overview: whether clients are affected by a problem. It is derived from the state of the processes. Does no I/O.
 
 use wk_proto::cluster::v1::NodesReply;
 use wk_proto::supervisor::v1::Snapshot;
@@ -27,7 +27,7 @@ pub(super) struct Hour<'a> {
     pub(super) late: u64,
     /// No client has ever connected or sent anything.
     pub(super) unused: bool,
-    /// The effect of these restarts on clients is unknown, because another node served then.
+    /// The effect of these restarts on clients is unknown, because another node was serving at that time.
     pub(super) uncounted: bool,
     /// A process that came back so recently that the counters above do not yet include the effect on clients.
     pub(super) counting: Option<&'a str>,

@@ -1,4 +1,4 @@
-//! Tasks for the operator, each with a link to its cause. Pure.
+//! Tasks for the operator, each with a link to its cause. Does no I/O.
 
 use wk_proto::cluster::v1::NodesReply;
 use wk_proto::node::v1::State;
@@ -13,7 +13,7 @@ use crate::pages::{cause, path, reasons};
 
 /// Events that wait longer than this are reported. Unit: s.
 const LAG_S: i64 = 60;
-/// Open files are reported above this part of the limit. Unit: percent.
+/// A process is reported if it uses more than this share of its open-file limit. Unit: percent.
 const FILES_PERCENT: u64 = 85;
 /// A disk with less free space than this is reported. Unit: bytes.
 const FREE_BYTES: u64 = 4 << 30;
@@ -36,7 +36,8 @@ pub struct Need {
 }
 
 impl Need {
-    /// Returns whether the text may leave this page. A text about the configuration may not, because it quotes lines of the file.
+    /// Returns whether the text may be sent in an alert. Configuration errors may not, because they quote lines of the file, which can contain
+    /// secrets.
     pub(crate) fn is_ours(&self) -> bool {
         self.key != "configuration"
     }

@@ -29,19 +29,19 @@ use crate::pages::lives::{Life, Pause, lives};
 use crate::pages::visit::Visit;
 use crate::past::series::{Series, whole};
 
-/// Maximum age of the processes' state for parts that are loaded again and again. A whole page always gets the current state, because the operator
-/// may just have changed it.
+/// Maximum age of the cached process state when the browser polls for updates. A whole page always gets the current state, because the operator may
+/// just have changed it.
 const STATUS_FRESH: Duration = Duration::from_millis(1500);
-/// Maximum age while every process is ready and none was replaced. The node table shows such a change at once, so only the figures can be
-/// outdated.
+/// Maximum age of the cached process state while all processes are ready and none was replaced. A state change is noticed at once in the node table,
+/// so only the numbers can be outdated.
 const STATUS_QUIET: Duration = Duration::from_millis(5500);
 /// Time after a restart until the counters include its effect on clients: senders get a timeout after 5 s. Unit: ms.
 const SETTLED_MS: i64 = 5_000;
 /// Timeout for plugins and the cluster daemon. The page works without their answers.
 const OTHERS_WITHIN: Duration = Duration::from_millis(300);
-/// Minimum number of hours between the first and last value of a whole day. One value may be missing.
+/// The disk forecast needs hourly values that span at least this many hours: a whole day, of which one value may be missing.
 const DAY_STEPS: f32 = 22.0;
-/// Events are kept for the time of the longest chart. Unit: ms.
+/// Events are kept for the time span of the longest chart. Unit: ms.
 const EVENTS_MS: i64 = 7 * 86_400_000;
 
 /// A webhook endpoint with waiting events or dead letters.
@@ -64,7 +64,7 @@ pub(super) struct Plugin {
 /// A backend that decides about messages or channels, and whose last answer cannot be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Undecided {
-    /// The hook before sending does not answer. `refuses`: messages are then refused.
+    /// The `beforeSend` hook does not answer. `refuses`: messages are then refused.
     Hook { refuses: bool },
     /// The answer of the hook cannot be read.
     HookMisread { refuses: bool },
@@ -74,14 +74,14 @@ pub(super) enum Undecided {
     SourceMisread,
 }
 
-/// Data that is renewed every ten seconds with the figures, and also when a process ends or comes back.
+/// Data that is refreshed every ten seconds, when new metrics (*figures*) arrive, and also when a process ends or comes back.
 #[derive(Debug, Clone, Default)]
 pub struct Sample {
     /// Time of this data. Unit: ms since 1970.
     pub(crate) now_ms: i64,
     /// When the figures were read. `None`: not recently, or a gateway did not answer. Unit: ms since 1970.
     pub(super) read_ms: Option<i64>,
-    /// State of the processes at that time, for figures that would otherwise change too often.
+    /// State of the processes when the sample was taken. The chart uses this instead of the latest state, so that it changes less often.
     pub(super) status: Option<Arc<Snapshot>>,
     pub events: Arc<Vec<Event>>,
     /// History of the processes, made from the events.
@@ -166,7 +166,7 @@ impl Picture {
     }
 }
 
-/// Answer of the supervisor about a process: name of the process, time of the [`Picture`] that it belongs to, and the answer.
+/// Cached explanation of a process's state: name of the process, time of the [`Picture`] that it belongs to, and the answer.
 type Explained = (String, Option<Instant>, Arc<WhyReply>);
 
 /// A rendered part of the page: language and span, the sample that it shows, and the HTML.
@@ -186,7 +186,7 @@ impl Seen {
         self.look_as(pages, pages.control.of(&visit.operator), visit.is_whole()).await
     }
 
-    /// Returns a new picture for this process itself.
+    /// Returns a new picture, read without an operator's name. Used for alerts.
     pub async fn watch(&self, pages: &Pages) -> Picture {
         self.look_as(pages, pages.control.own(), true).await
     }
@@ -237,7 +237,8 @@ impl Seen {
         kept.clone()
     }
 
-    /// Returns the stored answer about a process if it belongs to this picture, else the answer of `ask`.
+    /// Returns the supervisor's explanation of a process's state. Uses the cached one if it belongs to the picture taken at `look`, and otherwise
+    /// awaits `ask`.
     pub(crate) async fn reasons(&self, name: &str, look: Option<Instant>, ask: impl Future<Output = WhyReply>) -> Arc<WhyReply> {
         let known = self.reasons.lock().iter().find(|(of, at, _)| of == name && *at == look).map(|(.., said)| Arc::clone(said));
         if let Some(said) = known {
@@ -304,7 +305,7 @@ async fn backup(pages: &Pages) -> Option<u64> {
     timeout(OTHERS_WITHIN, pages.monitor.groups()).await.ok()?.ok().map(|reply| reply.backup_ms)
 }
 
-/// Collects the data that this process has itself.
+/// Collects the data that is available in this process, without calling others.
 fn sample(pages: &Pages, now_ms: i64, was_used: bool) -> Sample {
     let (config, past) = (&pages.config, &pages.past);
     let read_ms = past.read_ms();
@@ -348,8 +349,8 @@ fn undecided(pages: &Pages) -> Vec<Undecided> {
     hook.into_iter().chain(source).collect()
 }
 
-/// Returns how long the free space lasts if it shrinks as it did between the first and the last value. Needs the values of a whole day, because other
-/// programs write and delete at certain times of the day. `free`: one value for each hour.
+/// Returns how long the free disk space will last if it shrinks as it did between the first and the last value. Needs the values of a whole day,
+/// because other programs write and delete at certain times of the day. `free`: one value for each hour.
 fn full_in(free: &[f32], step_ms: u64) -> Option<u64> {
     let mut known = free.iter().enumerate().filter(|(_, free)| !free.is_nan());
     let ((begin, most), (end, least)) = (known.next()?, known.next_back()?);

@@ -36,7 +36,7 @@ texts! {
     effect_gateway = "Clients are not connected", "客户端无法连接";
     effect_gateway_text = "They try again by themselves. Messages to them are stored meanwhile.", "客户端会自动重试，期间发给他们的消息会被存储。";
     effect_user = "Logins and messages wait", "登录和消息在等待";
-    effect_user_text = "Clients stay connected. Who signs in or sends now waits until it is back.", "客户端保持连接。登录和发送需等待其恢复。";
+    effect_user_text = "Clients stay connected. Logins and new messages wait until it is back.", "客户端保持连接。登录和发送需等待其恢复。";
     effect_channel = "Messages wait", "消息在等待";
     effect_channel_text = "Clients stay connected. What they send is stored and answered when it is back.", "客户端保持连接。恢复后消息会被存储并应答。";
     effect_push = "Delivery is slow", "投递变慢";
@@ -52,7 +52,7 @@ texts! {
     see_why = "See why", "查看原因";
     crashed_times(name, count, time) = "{name} has crashed {count} times in {time}", "{name} 在 {time}内崩溃 {count} 次";
     is_held(name) = "{name} is held", "{name} 已保持";
-    is_held_text = "Nothing starts it until you let it go.", "在您放开之前不会启动。";
+    is_held_text = "Nothing starts it until you release it.", "在您放开之前不会启动。";
     files_run_out(name) = "{name} runs out of open files", "{name} 的打开文件数即将用尽";
     files_run_out_text(used, max) = "It has {used} of {max}. Beyond that it takes no further connections: raise LimitNOFILE.", "已用 {used}，上限 {max}。超出后无法接受新连接：请提高 LimitNOFILE。";
     config_refused = "The configuration file is refused", "配置文件被拒绝";
@@ -71,7 +71,7 @@ texts! {
     hook_passes = "For now, messages are sent without a check.", "目前消息不经检查直接发送。";
     hook_refuses = "For now, messages are refused.", "目前消息会被拒绝。";
     hook_misread = "The answers of your hook before sending cannot be read", "无法理解发送前钩子的应答";
-    source_away_text = "For now, the node uses what it knows of its channels.", "目前沿用节点已知的频道数据。";
+    source_away_text = "For now, the node uses the channel data that it has stored.", "目前沿用节点已知的频道数据。";
     source_misread = "What your backend says of channels cannot be read", "无法理解后端关于频道的应答";
     plugin_fails(name) = "Plugin {name} fails", "插件 {name} 出错";
     new_version = "A new version is installed and not running yet.", "已安装新版本，尚未运行。";
@@ -95,7 +95,7 @@ texts! {
     clients_chart(count) = "{count} clients connected now; their number over time, above the life of every process", "当前 {count} 个客户端在线；其数量随时间的变化，以及每个进程的运行情况";
 
     time_to_sendack = "Time to SENDACK, p99", "SENDACK 耗时 p99";
-    half_take(time) = "half take {time} or less", "半数不超过 {time}";
+    half_take(time) = "median {time}", "半数不超过 {time}";
     deliveries_a_second = "Deliveries/s", "投递/秒";
     one_device_a_message = "1 device per message", "每条消息 1 台设备";
     devices_a_message(count) = "{count} devices per message", "每条消息 {count} 台设备";
@@ -109,7 +109,7 @@ texts! {
     load_of_the_node = "Load", "负载";
 
     what_happened = "What happened", "发生了什么";
-    nothing_happened = "Nothing but work.", "一切如常。";
+    nothing_happened = "No crashes, and no commands from operators.", "一切如常。";
     by_whom(name) = "by {name}", "操作者 {name}";
     back_after(begin, time) = "{begin} and was ready again after {time}", "{begin}，{time}后恢复就绪";
     not_back_yet(begin) = "{begin} and is not back yet", "{begin}，尚未恢复";

@@ -1,4 +1,4 @@
-//! Content of the overview: a chart with the processes, figures, and recent events. Pure, except that it reads the history in memory.
+//! Content of the overview: a chart with the processes, figures, and recent events. Does no I/O; the history is read from memory.
 
 use std::collections::BTreeMap;
 
@@ -23,14 +23,14 @@ const MINI_POINTS: u32 = 60;
 const LANES_MAX: usize = 16;
 /// Maximum number of recent events.
 const HAPPENINGS: usize = 8;
-/// Height of the line of clients in the chart. Unit: px, as in the style sheet.
+/// Height of the graph of connected clients. Unit: px, as in the style sheet.
 const CLIENTS_PX: usize = 96;
-/// Height of the line of their messages. Unit: px.
+/// Height of the graph of sent messages. Unit: px.
 const SENDS_PX: usize = 56;
 /// Height of the bar of a process. Unit: px.
 const LANE_PX: usize = 26;
 
-/// The chart: the line of the clients, and below it a bar for every process.
+/// The main chart: a graph of connected clients, and below it an uptime bar for every process.
 pub(super) struct Chart {
     pub(super) axis: Axis,
     pub(super) title: &'static str,
@@ -136,7 +136,7 @@ pub(super) struct Mini {
     pub(super) line: ChartLine,
 }
 
-/// Creates the figures. `node`: the node that most of them belong to.
+/// Creates the figures. `node` is this node; in a cluster it is added to the labels of per-node figures.
 pub(super) fn minis(t: Lang, axis: &Axis, past: &Past, sample: &Sample, node: u16) -> Vec<Mini> {
     let stretch = past.stretch(sample.now_ms, axis.ms(), MINI_POINTS);
     let now = past.now(sample.now_ms).unwrap_or_default();
@@ -207,7 +207,7 @@ pub(super) struct Happening {
     pub(super) by: String,
 }
 
-/// Returns orders and crashes, the latest first.
+/// Returns the commands to the supervisor (*orders*) and the crashes, the latest first.
 pub(super) fn happened(t: Lang, sample: &Sample) -> Vec<Happening> {
     let crashes =
         sample.lives.iter().flat_map(|(name, life)| life.pauses.iter().filter(|pause| pause.is_crash()).map(move |pause| (name, pause)));
@@ -248,7 +248,7 @@ fn orders(t: Lang, events: &[Event]) -> Vec<Happening> {
         };
         orders.push(Happening { at_ms: event.wall_ms, who, text, by });
     }
-    // Every start of a node gives this order.
+    // Leave out the "start everything" that the supervisor issues itself at every start of the node.
     orders.retain(|order| !order.by.is_empty() || !order.text.starts_with(&t.order_start(t.everything())));
     orders
 }

@@ -1,4 +1,4 @@
-//! Questions before an order is carried out. Each one says what clients will notice.
+//! Confirmation dialogs for commands such as restart and upgrade. Each dialog explains what clients will notice.
 
 use wk_business::operators::rights::NODE;
 use wk_proto::supervisor::v1::{OpRequest, PlanRequest, Snapshot};
@@ -9,10 +9,10 @@ use crate::pages::control::{Supervisor, answer, why_not};
 use crate::pages::lang::Lang;
 use crate::pages::visit::Visit;
 
-/// The open question.
+/// The open dialog.
 #[derive(Debug, Default)]
 pub(super) enum Ask {
-    /// There is no question.
+    /// No dialog is open.
     #[default]
     Nothing,
     Restart {
@@ -35,13 +35,13 @@ pub(super) struct Upgrade {
     /// Time and process of each step.
     pub(crate) steps: Vec<(String, String)>,
     pub takes: String,
-    /// Reason why it is not possible now. Empty: it is possible.
+    /// Reason why the upgrade is not possible now. Empty if it is possible.
     pub refused: String,
-    /// Number of clients of an old gateway, whose restart would disconnect them.
+    /// Number of clients that replacing an outdated gateway would disconnect.
     pub gateway: Option<String>,
 }
 
-/// Returns the question of `?ask=WHAT`, if the operator may give the order.
+/// Returns the dialog that `?ask=WHAT` selects, if the operator has the right to run the command.
 pub(super) async fn of(pages: &Pages, visit: &Visit, status: &Snapshot, name: &str) -> Ask {
     let (t, control) = (visit.t, pages.control.of(&visit.operator));
     if !visit.may(NODE) {
@@ -108,7 +108,7 @@ fn is_gateway(name: &str) -> bool {
     name.starts_with("gateway@")
 }
 
-/// Says what clients notice of a restart. The expected time is that of the last start.
+/// Says what clients notice of a restart. The expected pause is the duration of the daemon's last start.
 fn pause(t: Lang, daemon: Daemon, status: &Snapshot, clients: u64) -> String {
     let rows = status.timing.iter().flat_map(|timing| &timing.rows);
     let own_us = rows.filter(|row| row.name.split('@').next() == Some(daemon.name())).map(|row| row.own_us).max();

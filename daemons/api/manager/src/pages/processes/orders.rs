@@ -1,4 +1,4 @@
-//! Orders of operators for processes. Each one is a form, and a call to the supervisor.
+//! Handles the commands (*orders*) that operators give for processes. Each arrives as a form, and becomes a call to the supervisor.
 
 use axum::extract::State;
 use axum::http::HeaderValue;
@@ -36,7 +36,7 @@ pub(super) async fn act(State(pages): State<Pages>, order: Order) -> Response {
     let (action, done) = match what {
         "upgrade" => return upgrade(&pages, control, &order).await,
         "restart" => {
-            // If this process itself restarts, it must answer before it ends.
+            // Do not wait for a restart of the api: that is this process, and it must answer before it exits.
             let ends = !name.starts_with(Daemon::Api.name());
             // `no_wait`: a second click would otherwise wait for the first restart, and then restart again.
             let begun = begun(t, control.restart(OpRequest { names, no_wait: true, ..OpRequest::default() }), ends).await;
@@ -101,7 +101,7 @@ async fn upgrade(pages: &Pages, mut control: Supervisor, order: &Order) -> Respo
     }
 }
 
-/// Scales one pool after the other. Pools whose number has not changed are skipped.
+/// Scales one pool after the other. Pools whose number of workers has not changed are skipped.
 async fn scale(mut control: Supervisor, order: &Order) -> Result<(), String> {
     for pool in Pool::ALL {
         let daemon = Daemon::Worker(pool).name();
@@ -124,7 +124,7 @@ async fn first(t: Lang, mut stream: Streaming<OpEvent>) -> Result<OpEvent, Strin
     }
 }
 
-/// Starts an operation. `ends`: waits for its end, until the time limit for a page. Returns whether it has ended.
+/// Starts an operation. If `ends` is true, waits for the operation to finish, at most for [`PAGE_DEADLINE`]. Returns whether it has finished.
 async fn begun(
     t: Lang,
     call: impl Future<Output = Result<tonic::Response<Streaming<OpEvent>>, Status>>,

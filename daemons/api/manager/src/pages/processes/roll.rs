@@ -15,7 +15,7 @@ use crate::past::DROPPED;
 
 /// A finished upgrade is shown for this time. Unit: ms.
 const SHOWN_MS: u64 = 10 * 60_000;
-/// Past events of an operation arrive at once. If none arrives within this time, all past ones were read.
+/// The supervisor sends the past events of an operation without delay. A pause of this length means that all of them have been read.
 const SAID_WITHIN: Duration = Duration::from_millis(60);
 
 /// Counters of the gateways.
@@ -47,7 +47,7 @@ impl Clients {
         Self { generation: gateways.map(|one| one.generation).sum(), ..sum }
     }
 
-    /// Returns the number of clients that the server has disconnected since.
+    /// Returns the number of clients that the server has disconnected between `self` and `now`.
     pub(super) fn lost(&self, now: &Self) -> u64 {
         // When a gateway ends, all its connections end too.
         if now.generation == self.generation { now.cut.saturating_sub(self.cut) } else { self.online + now.cut }
@@ -82,11 +82,11 @@ pub(crate) struct Roll {
     pub(crate) goes_on: bool,
     /// Reason of a failure. Empty: it has not failed.
     pub failed: String,
-    /// `None`: another browser has started it, and keeps the counters.
+    /// `None` if the upgrade was not started from this browser, which therefore has no counters to compare.
     pub clients: Option<Counted>,
 }
 
-/// Number of clients that the upgrade has disconnected, and that are connected now.
+/// Number of clients that the upgrade has disconnected, and number of clients connected now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Counted {
     pub lost: u64,

@@ -12,7 +12,7 @@ pub(crate) enum Level {
     /// Normal.
     #[default]
     Well,
-    /// Changing, or as an operator has ordered.
+    /// A transitional state, or one that an operator has requested.
     Quiet,
     /// Needs attention soon.
     Soon,
@@ -21,7 +21,7 @@ pub(crate) enum Level {
 }
 
 impl Level {
-    /// Returns the class that is added to `state`.
+    /// Returns the CSS class that is added to the class `state`.
     pub(super) fn class(self) -> &'static str {
         match self {
             Self::Well => "",
@@ -38,7 +38,7 @@ pub(super) fn word(t: Lang, one: &InstanceStatus, next_attempt_ms: Option<u64>) 
         _ if one.held => (Level::Quiet, t.held().to_owned()),
         State::Ready => (Level::Well, t.ready().to_owned()),
         State::Starting | State::Spawning => (Level::Quiet, t.starting().to_owned()),
-        // Names of processes contain an `@`. There is none while the process only waits for its turn.
+        // Find the awaited process in the text by the `@` in its name. The text has no name while the process only waits for its turn to start.
         State::Waiting | State::Blocked => match one.why.split([' ', ',', ':']).find(|word| word.contains('@')) {
             Some(name) => (Level::Quiet, t.waits_for(name)),
             None => (Level::Quiet, t.starting().to_owned()),
@@ -59,7 +59,7 @@ pub(super) fn word(t: Lang, one: &InstanceStatus, next_attempt_ms: Option<u64>) 
         State::Done => (Level::Quiet, t.stopped().to_owned()),
         State::Down | State::Exited | State::Unspecified => (Level::Soon, t.stopped().to_owned()),
     };
-    // A process in a crash loop has a problem also while it starts.
+    // A process in a crash loop counts as a problem even while it is starting.
     (if one.crash_loop && level != Level::Well { Level::Now } else { level }, word)
 }
 
@@ -91,8 +91,8 @@ pub(crate) fn heading(t: Lang, status: &Snapshot) -> (String, String) {
     (head, t.select_one().to_owned())
 }
 
-/// Returns the process that most needs an explanation: the cause of a problem, else the one with the highest severity, then the last restarted one,
-/// then the first.
+/// Returns the process that most needs an explanation. In order of preference: the cause of a problem, the process with the highest severity, the
+/// most recently restarted process, the first process.
 pub(crate) fn worst(status: &Snapshot) -> Option<&InstanceStatus> {
     let need = |one: &&InstanceStatus| {
         let restarted = if one.restarts > 0 { u64::MAX - one.last_restart_ms_ago } else { 0 };

@@ -65,7 +65,7 @@ pub(super) fn tell(t: Lang, reply: &WhyReply, name: &str) -> Story {
     }
 }
 
-/// Returns the details that are neither in the sentence above nor in the list of processes below.
+/// Returns the details to translate. Leaves out what the page already shows in the state sentence or in the list of awaited processes.
 fn translated(t: Lang, reply: &WhyReply, one: &InstanceStatus, own: &str) -> String {
     match one.state() {
         _ if one.held => String::new(),
@@ -82,7 +82,7 @@ pub(crate) fn of_link(t: Lang, link: &WhyLink, status: &Snapshot) -> String {
     one.map_or_else(|| t.quoted(&link.why), |one| rows::word(t, one, rows::next_try(&one.why)).1)
 }
 
-/// Formats how long a state has lasted. The first seconds have the same text.
+/// Formats how long a state has lasted. Anything below 10 s becomes "a few seconds".
 pub(crate) fn age(t: Lang, ms: u64) -> String {
     if ms < 10_000 { t.some_seconds().to_owned() } else { t.span(ms) }
 }

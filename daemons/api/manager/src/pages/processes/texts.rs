@@ -8,11 +8,11 @@ texts! {
     nothing_runs = "Nothing runs", "没有进程在运行";
     select_one = "Each part runs on its own. Select one to see why it is in its state.", "各部分独立运行。选择一项可查看其状态的原因。";
     replacing = "Processes are being replaced", "正在替换进程";
-    scaling = "Work moves to another number of workers", "正在调整工作进程数";
+    scaling = "The number of workers is changing", "正在调整工作进程数";
     stopping_node = "The node is stopping", "节点正在停止";
     starting_node = "The node is starting", "节点正在启动";
     on_units = "This node runs on systemd units", "此节点由 systemd 单元运行";
-    use_systemctl = "There is no supervisor here: states are shown, and changed with these commands.", "此处没有 supervisor：这里只显示状态，请用以下命令操作。";
+    use_systemctl = "There is no supervisor here: this page only shows the states. Change them with these commands.", "此处没有 supervisor：这里只显示状态，请用以下命令操作。";
     supervisor_away = "The supervisor does not answer", "supervisor 没有响应";
     all_go_on = "Everything else goes on without it. It is started again by systemd, or by you.", "其他部分照常运行。它会由 systemd 或由您重新启动。";
 
@@ -50,7 +50,7 @@ texts! {
     is_limited = "It works, but not with everything:", "它在工作，但功能受限：";
     is_silent = "It does not answer. It is replaced if this goes on.", "它没有响应。若持续下去，将被替换。";
     is_ending = "It finishes what it has begun, then it ends.", "它会完成已开始的工作，然后结束。";
-    is_stuck = "The kernel does not let it go. Most often a disk does not answer.", "内核无法结束它，通常是磁盘没有响应。";
+    is_stuck = "The kernel cannot end it. Usually a disk does not respond.", "内核无法结束它，通常是磁盘没有响应。";
     stays_held = "It is held: nothing restarts or replaces it until you release it.", "已保持：在解除之前不会被重启或替换。";
     is_stopped = "It was stopped by order.", "已按命令停止。";
     is_given_up = "It was given up: another start would end the same way.", "已放弃：再次启动也会同样结束。";
@@ -65,13 +65,13 @@ texts! {
     because_slow = "It was not ready in time.", "它没有按时就绪。";
 
     what_helps = "What helps", "解决办法";
-    help_oom = "Raise its limit in the configuration, then read that:", "在配置中提高上限，然后重新读取：";
-    help_config = "Its last lines name the key. Correct the file, read it, and start the process.", "最后几行日志指出了配置项。改正文件，重新读取，然后启动进程。";
+    help_oom = "Raise its limit in the configuration, then reload the configuration:", "在配置中提高上限，然后重新读取：";
+    help_config = "Its last lines name the key. Correct the file, reload it, and start the process.", "最后几行日志指出了配置项。改正文件，重新读取，然后启动进程。";
     help_rights = "Its last lines name the file or address. Give the user of the node access to it.", "最后几行日志指出了文件或地址。请授予节点用户访问权限。";
     help_spawn = "Install the program again, then start the process.", "请重新安装程序，然后启动进程。";
-    help_stopped = "Start it: what waits for it then goes on.", "请启动它，等待它的内容会随即继续。";
+    help_stopped = "Start it: the work that waits for it will then continue.", "请启动它，等待它的内容会随即继续。";
     help_log = "The last lines of its log say what it was doing.", "日志的最后几行说明了它当时在做什么。";
-    help_slow = "Look at the disk and the load of this machine. More time gives this key:", "请检查本机的磁盘和负载。以下配置项可延长时限：";
+    help_slow = "Look at the disk and the load of this machine. This key gives it more time:", "请检查本机的磁盘和负载。以下配置项可延长时限：";
 
     next_start = "Next start", "下次启动";
     then_after(time, then) = "in {time}, then after {then}", "{time}后，再下次间隔 {then}";
@@ -109,7 +109,7 @@ texts! {
     pause_user(time) = "Logins and messages of its users wait for about {time}. Clients stay connected.", "其用户的登录和消息约等待 {time}。客户端保持连接。";
     pause_channel(time) = "Messages to its channels wait for about {time}. Clients stay connected.", "发往其频道的消息约等待 {time}。客户端保持连接。";
     pause_push(time) = "Deliveries to its users wait for about {time}. Clients stay connected.", "对其用户的投递约等待 {time}。客户端保持连接。";
-    pause_plugins(time) = "Its plugins end and start again. What needs their answer waits for about {time}.", "其插件会结束并重新启动。需要插件答复的内容约等待 {time}。";
+    pause_plugins(time) = "Its plugins end and start again. Requests to them wait for about {time}.", "其插件会结束并重新启动。需要插件答复的内容约等待 {time}。";
 
     kill_name(name) = "Kill {name}", "终止 {name}";
     kill = "Kill", "终止";
@@ -121,7 +121,7 @@ texts! {
     work_moves(cores) = "Work moves to the new processes while clients stay connected. This machine has {cores} cores.", "工作会移交到新进程，客户端保持连接。本机有 {cores} 个核心。";
 
     upgrade = "Upgrade", "升级";
-    one_by_one = "These processes are replaced one by one, each proved before the next. It stops at the first bad one; the others stay as they are.", "以下进程逐个替换，每个验证后再继续。遇到第一个异常即停止，其余保持不变。";
+    one_by_one = "These processes are replaced one by one, and each is checked before the next. It stops at the first bad one; the others stay as they are.", "以下进程逐个替换，每个验证后再继续。遇到第一个异常即停止，其余保持不变。";
     nothing_to_upgrade = "Every process runs the installed program with the present configuration.", "所有进程都在运行已安装的程序和当前配置。";
     takes(time) = "It takes about {time}.", "约需 {time}。";
     gateway_too(n) = "Replace the gateway too: {n} clients connect again, most within 30 s", "同时替换 gateway：{n} 个客户端会重新连接，大多在 30 秒内";
@@ -148,7 +148,7 @@ texts! {
     said_not_done(why) = "This was not done: {why}", "未执行：{why}";
 
     log_of(name) = "Log of {name}", "{name} 的日志";
-    newest_last = "The newest line is the last one. It goes on by itself.", "最新一行在最后，会自动更新。";
+    newest_last = "The newest line is the last one. The log updates by itself.", "最新一行在最后，会自动更新。";
     log_on_units(command) = "The journal has the log of this process: {command}", "此进程的日志在 systemd 日志中：{command}";
     no_lines = "There are no lines yet", "还没有日志";
     no_such_process(name) = "There is no process {name}", "没有进程 {name}";

@@ -22,8 +22,8 @@ use crate::pages::lang::Lang;
 
 /// Number of lines from each log.
 const LOG_LINES: u32 = 500;
-/// Fields of log lines that name a user or channel, or something that belongs to one. Includes orders of operators and output of plugins, which may
-/// contain names.
+/// Fields of log lines that name a user or channel, or something that belongs to one. Includes the fields with operators' commands and with plugin
+/// output, which may contain names.
 const PRIVATE: [&str; 17] = [
     "uid",
     "uids",
@@ -126,7 +126,7 @@ async fn logs(mut supervisor: Supervisor) -> Result<String, String> {
     .await
 }
 
-/// Replaces private names in log lines with pseudonyms. The same name always gets the same one, so that it can be followed.
+/// Replaces private names in log lines with pseudonyms. The same name always gets the same pseudonym, so that it can be traced through the logs.
 fn without_names(lines: &str, signs: &RandomState) -> String {
     lines.lines().fold(String::new(), |mut text, line| {
         let json = json_without_names(line, signs);
@@ -149,7 +149,7 @@ fn without_names(lines: &str, signs: &RandomState) -> String {
     })
 }
 
-/// Replaces private names in a log line with the format JSON (`WK_LOG_FORMAT=json`). `None`: the line has another format.
+/// Replaces private names in a log line in JSON format (`WK_LOG_FORMAT=json`). `None`: the line has another format.
 fn json_without_names(line: &str, signs: &RandomState) -> Option<String> {
     let (process, fields) = line.split_once(' ')?;
     let mut fields: Map<String, Value> = serde_json::from_str(fields).ok()?;

@@ -1,4 +1,4 @@
-//! Describes the state of the configuration, from the answers of the supervisor. Pure.
+//! Describes the state of the configuration, from the answers of the supervisor. Does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +9,10 @@ use crate::pages::lang::{Lang, texts};
 texts! {
     settings_fine = "All settings are in force", "所有设置均已生效";
     settings_overruled(keys) = "Some settings of the file are not in force: {keys}", "文件中的部分设置未生效：{keys}";
-    settings_overruled_advice = "A flag wins over the environment, and that over the file. See where the values come from.", "命令行参数优先于环境变量，环境变量优先于文件。请查看各值的来源。";
+    settings_overruled_advice = "Flags override the environment, and the environment overrides the file. See where the values come from.", "命令行参数优先于环境变量，环境变量优先于文件。请查看各值的来源。";
     settings_though(source, said) = "{source}, although {said}", "{source}（但 {said}）";
     settings_refused = "The configuration is refused", "配置被拒绝";
-    settings_refused_advice = "The settings of before stay in force. Correct this, then read the file again:", "之前的配置继续有效。请修正以下内容后重新读取：";
+    settings_refused_advice = "The previous settings stay in force. Correct this, then read the file again:", "之前的配置继续有效。请修正以下内容后重新读取：";
     settings_differ = "The file has changes that are not in force yet", "文件中有尚未生效的更改";
     settings_differ_advice = "They were made after the file was read. Read it again to use them.", "这些更改是在读取配置之后做出的，重新读取后生效。";
     settings_behind(names) = "Old settings are still in use by {names}", "{names} 仍在使用旧设置";
@@ -20,7 +20,7 @@ texts! {
     settings_wait = "Some settings wait for the next start of the supervisor", "部分设置在 supervisor 下次启动后生效";
     settings_wait_advice = "They are marked below. Clients notice nothing until then.", "已在下方标出，在此之前客户端不受影响。";
     settings_unknown = "The settings are not known now", "目前无法获知设置";
-    settings_unknown_advice = "The supervisor tells them, and it does not answer. The node goes on.", "设置由 supervisor 提供，而它没有响应。节点继续运行。";
+    settings_unknown_advice = "They come from the supervisor, which does not answer. The node goes on.", "设置由 supervisor 提供，而它没有响应。节点继续运行。";
 }
 
 /// A heading with advice.
@@ -36,7 +36,7 @@ pub(super) struct Said {
 pub(super) struct SettingsAnswers<'a> {
     pub(super) settings: Result<&'a pb::SettingsReply, &'a String>,
     pub(super) status: Option<&'a pb::Snapshot>,
-    /// Result of a reload that changes nothing.
+    /// Result of a dry run of a reload.
     pub(super) dry_run: Option<&'a pb::ReloadReply>,
 }
 
@@ -92,8 +92,8 @@ pub(super) fn from(t: Lang, one: &pb::Setting) -> String {
     }
 }
 
-/// Returns whether the table shows a setting. With a search text: all that match. Otherwise: those that are set or wait for a restart, or with `all`
-/// every one.
+/// Returns whether the table shows a setting. With a search text, the table shows the matching settings. Without one, it shows those that are set or
+/// wait for a restart, or every setting if `all` is true.
 pub(super) fn is_shown(one: &pb::Setting, search: &str, all: bool) -> bool {
     if search.is_empty() {
         return all || one.waits || !one.source.is_empty();

@@ -1,4 +1,4 @@
-//! Banned and muted users and channels, with end, reason and author.
+//! Lists banned and muted users and channels, with the end time, the reason, and who set each ban or mute.
 
 use askama::Template;
 use axum::response::Response;
@@ -36,7 +36,7 @@ struct BarredRow {
     reason: String,
     since: String,
     by: String,
-    /// Address where it can be lifted.
+    /// Address of the dialog that lifts the ban or mute.
     lift: String,
 }
 

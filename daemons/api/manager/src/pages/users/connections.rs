@@ -33,7 +33,7 @@ const ORDERS: [(&str, SortBy, bool); 5] = [
     ("since", SortBy::Uptime, true),
     ("sent", SortBy::InMsgs, true),
     ("received", SortBy::OutMsgs, true),
-    // Sorted by the time of the last byte, the earliest first.
+    // Sorted by the time of the last activity, so the longest idle connection comes first.
     ("quiet", SortBy::Idle, false),
 ];
 

@@ -1,4 +1,4 @@
-//! Progress of the erasure of a user, and the proof for download.
+//! Erases a user's data, shows the progress, and offers a proof of the erasure for download.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::pages::visit::Order;
 texts! {
     erased_done(name) = "{name} is erased", "{name} 已清除";
     erased_runs(name) = "{name} is being erased", "正在清除 {name}";
-    erased_goes_on = "You may leave this page: it goes on, over restarts too.", "可离开此页面；即使重启也会继续。";
+    erased_goes_on = "You may leave this page: the erasure continues, even after a restart.", "可离开此页面；即使重启也会继续。";
     erased_never(name) = "Nobody has asked to erase {name}", "没有 {name} 的清除记录";
     erased_begun(name) = "{name} is being erased.", "正在清除 {name}。";
     erased_other_name = "Nothing was erased: this is not the name.", "未清除：名称不一致。";
@@ -29,16 +29,16 @@ texts! {
     erased_save = "Save the proof", "保存证明";
     erased_to_user = "To the page of the user", "返回用户页面";
     erased_messages(count, channels) = "Messages: {count}, in channels: {channels}", "消息：{count} 条，涉及 {channels} 个频道";
-    erased_lists(count) = "Places in lists of members and of who may write: {count}", "成员、白名单中的记录：{count} 处";
+    erased_lists(count) = "Entries in member lists and allow lists: {count}", "成员、白名单中的记录：{count} 处";
     erased_devices(count) = "Devices with their tokens: {count}", "设备及其令牌：{count} 个";
     erased_positions(count) = "Conversations, with what was read in them: {count}", "会话及其已读位置：{count} 个";
-    erased_restart = "The node was restarted meanwhile: what went last before that is not counted.", "期间节点曾重启：重启前最后删除的内容未计入。";
-    stays_others = "What others wrote to this person, for them.", "其他人发给该用户的消息，供他们查看。";
+    erased_restart = "The node was restarted meanwhile: data erased just before the restart is not counted.", "期间节点曾重启：重启前最后删除的内容未计入。";
+    stays_others = "Messages that others wrote to this person stay available to their senders.", "其他人发给该用户的消息，供他们查看。";
     stays_barred = "The ban or mute, with the name.", "封禁或禁言记录及用户名。";
-    stays_denied = "The name in the lists of who may not write, so that no block ends in this way.", "黑名单中的用户名，以免借此解除屏蔽。";
+    stays_denied = "The name on deny lists, so that an erasure does not lift a block.", "黑名单中的用户名，以免借此解除屏蔽。";
     stays_ledger = "This proof, logs, and “Who did what”, with the name.", "本证明、日志和“操作记录”中的用户名。";
     stays_backups(time) = "Every backup from before {time} UTC.", "{time} UTC 之前的所有备份。";
-    stays_last_backup(time) = "The newest one that is known is from {time} UTC. After a restore of one, erase this person again.", "已知最新的备份时间为 {time} UTC。恢复该备份后请重新清除此用户。";
+    stays_last_backup(time) = "The newest known backup is from {time} UTC. If you restore a backup, erase this person again.", "已知最新的备份时间为 {time} UTC。恢复该备份后请重新清除此用户。";
     stays_elsewhere = "What clients, webhooks and plugins have kept themselves.", "客户端、Webhook 和插件自行保存的内容。";
     proof_title(name, node) = "Erased: {name}, node {node}", "已清除：{name}，节点 {node}";
     proof_times(asked, done) = "Asked for {asked} UTC, done {done} UTC", "请求时间 {asked} UTC，完成时间 {done} UTC";

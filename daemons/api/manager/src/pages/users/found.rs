@@ -14,7 +14,7 @@ use super::connected::{self, Connected};
 /// A page of users, sorted by uid.
 #[derive(Debug, Default)]
 pub struct FoundUsers {
-    /// Users without connections are offline.
+    /// The users found. Those without connections are offline.
     pub users: Vec<Connected>,
     pub more: bool,
     /// A gateway does not answer, so it is unknown which users are offline.
@@ -42,7 +42,7 @@ async fn stored(monitor: &dyn Monitor, prefix: &str, after: &str, most: usize) -
     Some((reply.rows.into_iter().filter_map(|row| Some(row.key?.id)).collect(), reply.more))
 }
 
-/// Merges two sorted lists to one page. The second value of each says whether the list is incomplete.
+/// Merges two sorted lists to one page. Each list comes with a flag that is true if more users follow.
 fn merged(connected: (Vec<Connected>, bool), stored: (Vec<String>, bool), most: usize) -> (Vec<Connected>, bool) {
     // After the end of an incomplete list, users may be missing. So the page ends there.
     let ends = [connected.0.last().filter(|_| connected.1).map(|user| user.uid.clone()), stored.0.last().filter(|_| stored.1).cloned()];

@@ -28,7 +28,7 @@ texts! {
     users_everybody = "Everybody", "全部用户";
     users_of_node = "Everybody who is online or has a token", "在线或有令牌的全部用户";
     nobody_here = "Nobody here", "没有结果";
-    how_users_begin = "A uid is found by its beginning, with capitals as they are, while its app is connected or once your backend has set a token for it. Others have a page too: /web/users/UID.", "按 uid 开头查找，区分大小写；仅限在线用户和业务后端设置过令牌的用户。其他用户也有页面：/web/users/UID。";
+    how_users_begin = "Search by the beginning of a uid (case-sensitive). This finds users who are connected, or for whom your backend has set a token. Other users have a page too: /web/users/UID.", "按 uid 开头查找，区分大小写；仅限在线用户和业务后端设置过令牌的用户。其他用户也有页面：/web/users/UID。";
     how_to_come_online = "A user appears here as soon as its app connects.", "客户端连接后，用户会出现在这里。";
 }
 

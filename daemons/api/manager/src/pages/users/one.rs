@@ -96,7 +96,7 @@ struct Stored {
 struct Known {
     conns: Option<Vec<Connection>>,
     stored: Option<Stored>,
-    /// Empty also when the script reloads its part, which does not show conversations.
+    /// The list is left empty when the browser polls for updates, because the updated part does not show conversations.
     chats: Option<Vec<Chat>>,
     has_chats: bool,
     refused: Vec<RefusedLogin>,
@@ -155,13 +155,13 @@ impl Known {
     }
 }
 
-/// Waits for an answer, until the time limit for a page.
+/// Waits for an answer, at most for [`PAGE_DEADLINE`].
 async fn in_time<T>(asked: impl Future<Output = Result<T, NodeError>>) -> Option<T> {
     timeout(PAGE_DEADLINE, asked).await.ok()?.inspect_err(|err| tracing::debug!(%err, "a part of a page is missing")).ok()
 }
 
-/// Returns the connections of a user, and whether a gateway has described them. A gateway of an earlier release cannot. Then the user's worker lists
-/// them without details.
+/// Returns the connections of a user, and whether they come from a gateway. A gateway of an earlier release cannot list them. In that case they come
+/// from the user's worker, without details.
 async fn connections(pages: &Pages, uid: &str) -> (Option<Vec<Connection>>, bool) {
     let described = connected::of(&*pages.monitor, uid).await;
     if described.is_some() {

@@ -1,4 +1,5 @@
-//! Orders of operators for a user: disconnect, ban, mute, send a message. A question before each one says what it means for the user's apps.
+//! Actions (*orders*) of operators on a user: disconnect, ban, mute, send a message. A confirmation dialog explains the effect of each on the user's
+//! apps.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +39,7 @@ texts! {
     ban_means = "All devices are disconnected and cannot log in until the ban is over. Messages are kept, and others may still write to this user.", "所有设备会断开，封禁结束前无法登录。消息会保留，其他人仍可向其发送消息。";
     ban_do = "Ban", "封禁";
     erase_title(name) = "Erase {name} for good?", "永久清除 {name}？";
-    erase_means = "All messages of this user go, the tokens, the places in lists, and what was read. Others keep what they wrote. Backups keep everything that was there when they were made. Nothing brings it back.", "该用户的所有消息、令牌、名单记录和已读位置都会被删除。其他人保留自己发送的消息，备份保留其创建时的全部内容。此操作无法撤销。";
+    erase_means = "This deletes all messages, tokens, list entries and read positions of this user. Others keep what they wrote. Backups keep everything that was there when they were made. Nothing brings it back.", "该用户的所有消息、令牌、名单记录和已读位置都会被删除。其他人保留自己发送的消息，备份保留其创建时的全部内容。此操作无法撤销。";
     erase_word(name) = "To confirm, type {name}", "请输入 {name} 以确认";
     erase_do = "Erase", "清除";
     ban_done(name) = "{name} is banned.", "已封禁 {name}。";
@@ -51,7 +52,7 @@ texts! {
     mute_do = "Mute", "禁言";
     mute_done(name) = "{name} is muted.", "已禁言 {name}。";
     unmute_title(name) = "Let {name} speak again?", "解除 {name} 的禁言？";
-    unmute_means = "Messages of this user are taken again where it may write.", "该用户可在有权限的频道重新发言。";
+    unmute_means = "Messages of this user are accepted again, in channels where the user may write.", "该用户可在有权限的频道重新发言。";
     unmute_do = "Let speak", "解除禁言";
     unmute_done(name) = "{name} may speak again.", "{name} 可重新发言。";
     send_title(name) = "Send a message to {name}", "向 {name} 发送消息";
@@ -65,7 +66,7 @@ texts! {
     order_failed = "This was not done, or only in part: a process does not answer. Look at Processes, and try again.", "未完成或仅部分完成：有进程没有响应。请查看“进程”后重试。";
 }
 
-/// The question before an order.
+/// The confirmation dialog for an order.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Question {
     pub(super) title: String,
@@ -79,13 +80,13 @@ pub(super) struct Question {
     pub(super) asks_text: bool,
     /// The operator must type the name.
     pub(super) asks_name: bool,
-    /// The form has fields for the length and the reason.
+    /// The form has fields for the duration and the reason.
     pub(super) asks_reason: bool,
     pub(super) button: &'static str,
 }
 
 impl Question {
-    /// Returns the question that the address names. `None` if the operator may not give the order.
+    /// Returns the dialog that `?ask=` selects. `None` if the operator may not give the order.
     pub(super) fn of(visit: &Visit, uid: &str, conns: &[Connection]) -> Option<Self> {
         let (t, ask) = (visit.t, visit.asked("ask"));
         visit.may(PEOPLE).then(|| Self::new(t, &ask, &name(uid), conns, &visit.asked("conn"), &visit.asked("flag"))).flatten()
@@ -173,7 +174,7 @@ async fn kick_conns(pages: &Pages, order: &Order, uid: &str) -> Result<String, N
     })
 }
 
-/// Bans or mutes a user, or ends that.
+/// Bans or mutes a user, or lifts the ban or mute.
 pub(super) async fn ban(State(pages): State<Pages>, Path(Part(uid)): Path<Part>, order: Order) -> Response {
     if let Some(no) = order.refuse(PEOPLE) {
         return no;
@@ -213,7 +214,7 @@ pub(super) async fn send(State(pages): State<Pages>, Path(Part(uid)): Path<Part>
         from_uid: from.to_owned(),
         channel_id: uid.clone(),
         channel_type: ChannelType::PERSON.0,
-        // Number of the form, so that a form that is sent twice creates only one message.
+        // The form carries a unique number, so that a form that is sent twice creates only one message.
         client_msg_no: order.field("number").to_owned(),
         // Payload format that SDKs show as text.
         payload: Blob(serde_json::json!({ "type": 1, "content": text }).to_string().into_bytes()),

@@ -15,7 +15,7 @@ use super::{Lang, Pages, Visit, address_of, device, host, texts};
 
 /// Number of rows on a page.
 const ENTRIES: usize = 20;
-/// Refused logins of this time are mentioned in a heading. Unit: ms.
+/// Headings mention the refused logins that are newer than this. Unit: ms.
 pub(super) const RECENT_MS: i64 = 3_600_000;
 
 texts! {
@@ -40,10 +40,10 @@ texts! {
     why_reason(code) = "Refused with reason {code}", "被拒绝，原因 {code}";
     do_no_token(flag) = "The app must send the token that your backend has set with POST /user/token, device_flag {flag}.", "客户端须发送业务后端通过 POST /user/token 设置的令牌，device_flag 为 {flag}。";
     do_not_set(flag) = "Set one with POST /user/token, device_flag {flag}. Each type of device has its own; signing a device out removes it.", "请用 POST /user/token 设置，device_flag 为 {flag}。每种设备类型有各自的令牌；登出设备会移除令牌。";
-    do_wrong_token(flag) = "The app has an old one, or that of another type of device. Give it the newest, or set one with POST /user/token, device_flag {flag}.", "客户端使用了旧令牌或其他设备类型的令牌。请提供最新令牌，或用 POST /user/token 重新设置，device_flag 为 {flag}。";
+    do_wrong_token(flag) = "The app has an old token, or the token of another type of device. Give it the newest, or set one with POST /user/token, device_flag {flag}.", "客户端使用了旧令牌或其他设备类型的令牌。请提供最新令牌，或用 POST /user/token 重新设置，device_flag 为 {flag}。";
     do_signed_token = "It has expired, was issued before the device was signed out, is for another user or type of device, or was signed with another secret than clients.secret. The app has to fetch a new one from your backend.", "令牌已过期、签发于设备登出之前、属于其他用户或设备类型，或签名密钥与 clients.secret 不同。客户端需要向您的后端获取新令牌。";
     do_manager_token = "It must send the value of managerToken.", "须发送 managerToken 的值。";
-    do_bad_key = "The app is no client we know, or an old one: use a current SDK.", "不是已知客户端或版本过旧：请使用最新的 SDK。";
+    do_bad_key = "The app is an unknown or outdated client: use a current SDK.", "不是已知客户端或版本过旧：请使用最新的 SDK。";
     do_banned = "Lift the ban on the page of the user, if it is no longer wanted.", "如不再需要封禁，请在用户页面解除。";
     do_banned_here = "Lift the ban above, if it is no longer wanted.", "如不再需要封禁，请在上方解除。";
     do_no_key = "Use an SDK that encrypts, or set disableEncryption: true.", "请使用支持加密的 SDK，或设置 disableEncryption: true。";

@@ -8,7 +8,7 @@ use wk_wire::{Connack, Disconnect, Event, Sendack, Suback, Version, encode};
 use crate::config::Settings;
 use crate::session::Session;
 
-/// Appends the answer to an accepted CONNECT; nothing for a JSON-RPC notification.
+/// Appends the answer to an accepted CONNECT. Appends nothing if the CONNECT was a JSON-RPC notification.
 pub fn connack(out: &mut Vec<u8>, session: &Session, id: Option<&Id>, connack: &item::Connack<'_>, settings: &Settings) {
     let frame = Connack {
         server_version: session.version.get(),
@@ -29,7 +29,7 @@ pub fn connack(out: &mut Vec<u8>, session: &Session, id: Option<&Id>, connack: &
     }
 }
 
-/// Encodes a failing CONNACK for the client's version, or the JSON-RPC error.
+/// Encodes the answer to a refused CONNECT: a CONNACK in the client's protocol version, or a JSON-RPC error.
 pub fn refusal(json: bool, version: Version, id: Option<&Id>, reason: Reason, time_diff: i64, settings: &Settings) -> Vec<u8> {
     let mut frame = Vec::new();
     if json {
@@ -51,13 +51,14 @@ pub fn refusal(json: bool, version: Version, id: Option<&Id>, reason: Reason, ti
     frame
 }
 
-/// Appends the answer to a SEND; nothing for a JSON-RPC notification.
+/// Appends the answer to a SEND. Appends nothing if the SEND was a JSON-RPC notification.
 pub fn sendack(out: &mut Vec<u8>, session: &Session, id: Option<&Id>, sendack: &Sendack<'_>) {
     match (session.json, id) {
         (true, Some(id)) => results::send(out, id, sendack, session.dialect),
         (true, None) => {}
         (false, _) if encode::sendack(out, sendack, session.version).is_err() => {
-            // Encoding fails when the echoed `client_msg_no` is too long (only version 6 echoes it). Leave it out: clients also match `client_seq`.
+            // Encoding fails if the echoed `client_msg_no` is too long (only version 6 echoes it). Omit it: clients can also identify the SEND by
+            // `client_seq`.
             let short = Sendack { client_msg_no: "", ..*sendack };
             if let Err(err) = encode::sendack(out, &short, session.version) {
                 tracing::error!(%err, "sendack was not encoded");
@@ -67,7 +68,7 @@ pub fn sendack(out: &mut Vec<u8>, session: &Session, id: Option<&Id>, sendack: &
     }
 }
 
-/// Appends the answer to a SUB; nothing for a JSON-RPC notification.
+/// Appends the answer to a SUB. Appends nothing if the SUB was a JSON-RPC notification.
 pub fn suback(out: &mut Vec<u8>, json: bool, version: Version, dialect: Dialect, id: Option<&Id>, suback: &Suback) {
     match (json, id) {
         (true, Some(id)) => results::subscription(out, id, suback, dialect),

@@ -18,19 +18,19 @@ pub struct Settings {
     pub reactor: Reactor,
     /// This node. Part of connection ids, and sent in CONNACK.
     pub node: NodeId,
-    /// Slot of this gateway. Part of connection ids.
+    /// Instance number of this gateway on its node. Part of connection ids.
     pub slot: u16,
-    /// Incarnation of this gateway. The counter of connection ids starts at a value that depends on it, so that ids of an earlier incarnation
-    /// are never reused.
+    /// Random id of this run of the gateway. The counter in connection ids starts at a value derived from it, so that ids of an earlier run are not
+    /// reused.
     pub incarnation: Incarnation,
     /// Whether PROXY headers are accepted.
     pub proxy: ProxyMode,
-    /// Peers that may send PROXY headers and `X-Forwarded-For`; empty: all, as in the original (client.md §2.4). Addresses from these headers
-    /// are only shown to people. The limit of connections per address uses the address of the socket.
+    /// Peers that may send PROXY headers and `X-Forwarded-For`. If empty, all peers may, as in the original server (client.md §2.4). Addresses from
+    /// these headers are only displayed. The limit of connections per address uses the address of the socket.
     pub trusted: Arc<[Network]>,
     /// JSON-RPC is allowed.
     pub json: bool,
-    /// Users who can log in without a token. Without one, they cannot subscribe to data channels.
+    /// Users who can log in without a token. If they do, they cannot subscribe to data channels.
     pub visitors: Visitors,
     /// Longest pause between received bytes before the CONNECT is complete. Unit: ms.
     pub first_bytes_ms: u64,
@@ -42,29 +42,29 @@ pub struct Settings {
     pub away_ms: u64,
     /// Idle limit of an authenticated connection. Unit: ms.
     pub idle_ms: u64,
-    /// Silence after which a WebSocket is sent a PING. Unit: ms.
+    /// A WebSocket client gets a PING after it has sent nothing for this time. Unit: ms.
     pub ping_after_ms: u64,
-    /// Longest time in which a peer takes no output. Unit: ms.
+    /// A connection is closed if output is waiting and the client reads nothing for this time. Unit: ms.
     pub stall_ms: u64,
-    /// Longest time from accept to the first byte, once the gateway is stopping. Unit: ms.
+    /// Longest time from accept to the first received byte, while the gateway is stopping. Unit: ms.
     pub silent_ms: u64,
-    /// Longest time for discarding input after a half-close. Unit: ms.
+    /// Longest time for which input is read and discarded after the gateway has half-closed a connection. Unit: ms.
     pub linger_ms: u64,
     /// Largest frame body. Unit: bytes.
     pub frame_bytes_max: usize,
-    /// Unanswered SENDs of one connection.
+    /// Maximum number of unanswered SENDs of one connection.
     pub sends_open_max: u32,
-    /// Bytes of the unanswered SENDs of one connection.
+    /// Maximum total size of the unanswered SENDs of one connection. Unit: bytes.
     pub sends_open_bytes_max: u32,
-    /// Frames that are parsed ahead while SENDs wait. Unit: bytes.
+    /// Maximum size of the SENDs that are held back for one connection. At this size the connection is no longer read. Unit: bytes.
     pub parked_bytes_max: usize,
-    /// Output that waits for one connection. Unit: bytes.
+    /// Maximum unsent output of one connection. Unit: bytes.
     pub output_bytes_max: usize,
-    /// Output that waits for all connections. Unit: bytes.
+    /// Maximum unsent output of all connections together. Unit: bytes.
     pub output_total_bytes_max: u64,
-    /// Connections from one address; 0: no bound.
+    /// Maximum number of connections from one address; 0: no limit.
     pub per_address_max: u32,
-    /// Time for which creating io_uring rings is retried while locked memory is short. Unit: ms.
+    /// If there is not enough locked memory for the io_uring rings, their creation is retried for this time. Unit: ms.
     pub rings_within_ms: u64,
 }
 

@@ -1,7 +1,8 @@
-//! `wk.gateway.v1.GatewayAdmin`: lists client connections for operators, the first ones in a chosen order.
+//! `wk.gateway.v1.GatewayAdmin`: lists client connections for operators. A request names a sort order and a limit.
 //!
-//! Reactors know the traffic of connections, hubs know their users. A request scans all connections in small parts. Between two parts, reactors
-//! serve their clients, so that no client notices the scan. Of each part, only the connections that can be in the answer are kept.
+//! Reactors have the traffic counters of connections, and hubs have their users. A request scans all connections in small batches. Between two
+//! batches, reactors serve their clients, so that no client notices the scan. From each batch, only the connections that can still be in the result
+//! are kept.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +41,7 @@ pub struct Connections {
 }
 
 impl Connections {
-    /// Offers all connections of a reactor to `first`, a part at a time.
+    /// Scans all connections of a reactor in batches, and passes those that match the request to `first`.
     async fn look_through(&self, reactor: &Mailbox<Posted>, request: &ConnectionsRequest, first: &Mutex<First>) -> Result<(), Status> {
         let mut from = Some(0);
         while let Some(slot) = from {
@@ -61,7 +62,7 @@ impl Connections {
         Ok(())
     }
 
-    /// Rows for these connections. If some have ended meanwhile, the next ones take their place.
+    /// Builds at most `limit` rows from `found`. Connections that have ended since the scan are skipped.
     async fn rows(&self, found: Vec<(u64, Seen)>, limit: usize) -> Vec<Connection> {
         let mut rows = Vec::with_capacity(limit.min(found.len()));
         for part in found.chunks(INSPECT_MAX) {
@@ -82,7 +83,7 @@ impl GatewayAdmin for Connections {
         let request = request.into_inner();
         let limit = request.limit.min(CONNECTIONS_MAX) as usize;
         let first = Mutex::new(First::new(request.sort(), request.descending, limit + CONNECTIONS_SPARE));
-        // A request for the total alone examines no connection.
+        // With a limit of 0 only the total is requested, so no scan is needed.
         if limit > 0 {
             try_join_all(self.reactors.iter().map(|reactor| self.look_through(reactor, &request, &first))).await?;
         }
@@ -93,20 +94,20 @@ impl GatewayAdmin for Connections {
     }
 }
 
-/// True when the request asks for this user.
+/// True when this uid matches the filters of the request.
 fn is_wanted(uid: &str, request: &ConnectionsRequest) -> bool {
     let behind = request.after.is_empty() || uid > request.after.as_str();
     behind && uid.starts_with(&request.prefix) && (request.uid.is_empty() || uid.contains(&request.uid))
 }
 
-/// The first connections in an order. The others are not sorted.
+/// Keeps the first `most` connections in the sort order, and drops the others.
 struct First {
     sort: SortBy,
     /// XORed with rank and connection id. `u64::MAX` reverses their order; 0 keeps it.
     mask: u64,
     most: usize,
-    /// Sorted by uid (empty unless the list is sorted by user), then by rank, then by connection id. Among equals, the older connection comes
-    /// first, or last when the order is reversed.
+    /// Sorted by uid (empty unless the list is sorted by user), then by rank, then by connection id. If ranks are equal, the older connection comes
+    /// first. In descending order it comes last.
     kept: BTreeMap<(Box<str>, u64, u64), Seen>,
 }
 
@@ -134,12 +135,12 @@ impl First {
     }
 }
 
-/// Number by which a connection is sorted. It is 0 for all when the order is by user.
+/// Returns the sort key of a connection. When sorting by uid, it is 0 for all connections.
 fn rank(sort: SortBy, session: &Session, seen: &Seen) -> u64 {
     match sort {
         SortBy::Uid => 0,
         SortBy::Id => seen.conn.0,
-        // COMPAT: by the time of the login, so the oldest connection comes first.
+        // COMPAT: sorts by the time of the login, so the oldest connection comes first.
         SortBy::Uptime => session.since_ms,
         SortBy::Version => session.version.get().into(),
         SortBy::InMsgs => seen.traffic.received.msgs.into(),
@@ -151,7 +152,7 @@ fn rank(sort: SortBy, session: &Session, seen: &Seen) -> u64 {
         SortBy::InPacketBytes => seen.traffic.received.packet_bytes,
         SortBy::OutPacketBytes => seen.traffic.sent.packet_bytes,
         SortBy::PendingBytes => seen.pending_bytes as u64,
-        // COMPAT: by the time of the last byte, so the most idle connection comes first.
+        // COMPAT: sorts by the time of the last received byte, so the connection that has been idle for longest comes first.
         SortBy::Idle => seen.active_ms,
     }
 }

@@ -1,4 +1,4 @@
-//! Receives items of workers, and sends new workers their sessions.
+//! Receives items (messages on a link) from workers, and sends the current sessions to a worker that has just started.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use wk_types::{Bucket, Daemon, Place, Pool};
 
 use crate::hubs::Hubs;
 
-/// Gives a new worker the sessions of its buckets before anything else.
+/// Sends a new worker the sessions of the buckets that it owns, before any other item.
 pub struct Snapshot {
     /// Hubs, which have the sessions.
     pub hubs: Arc<Hubs>,
@@ -30,7 +30,7 @@ impl Preamble for Snapshot {
     fn items(&self, to: Place) -> Vec<(Kind, Bucket, Bytes)> {
         let (table, pool) = (self.table.get(), Daemon::Worker(self.pool));
         let owned = |bucket| table.epoch == 0 || table.owner(pool, bucket) == Some(to);
-        // A held bucket is moving to its next owner. Its sessions do not change meanwhile, so the next owner gets them, too.
+        // A held bucket is one that is moving to another worker. Its sessions do not change during the move, so the next owner also gets them.
         let next = |bucket| table.is_held(pool, bucket) && table.next(pool, bucket) == Some(to);
         self.hubs.snapshot(self.pool, &|bucket| owned(bucket) || next(bucket))
     }
@@ -57,14 +57,14 @@ impl std::fmt::Debug for Downlink {
 impl Handler for Downlink {
     fn deliver(&self, peer: &Peer, items: Vec<Delivery>) {
         let take = |item: Delivery| {
-            // Settle the item at once. If this gateway crashes, its sockets are gone, so there is nothing to replay.
+            // Settle (acknowledge) the item at once. If this gateway crashes, its sockets are closed, so a replay of the item would be useless.
             peer.settle(item.position);
             (item.kind, item.body)
         };
         self.hubs.deliver(wk_rpc::clock::monotonic_ms(), peer.place(), items.into_iter().map(take));
     }
 
-    /// Answers of other workers are small, and limited by the unanswered SENDs.
+    /// Only push workers are slowed down. Other workers send small answers, and their number is limited by the unanswered SENDs.
     fn has_room(&self, peer: &Peer) -> bool {
         peer.instance().daemon != Daemon::Worker(Pool::Push) || self.hubs.has_room()
     }
@@ -74,12 +74,12 @@ impl Handler for Downlink {
     }
 }
 
-/// True when a CONNECT of this bucket can be answered soon. The user worker decides about it, and the CONNACK waits until the push worker has
-/// the session.
+/// True when a CONNECT of a user in this bucket can be answered soon. That needs two workers: the user worker accepts or refuses the login, and the
+/// push worker must receive the session before the CONNACK is sent.
 pub fn answers_logins(table: &Table, bucket: Bucket) -> bool {
     [Pool::User, Pool::Push].into_iter().all(|pool| {
         let row = table.owner(Daemon::Worker(pool), bucket).and_then(|owner| table.row(Daemon::Worker(pool), owner));
-        // A suspected worker does not answer. It recovers or is replaced.
+        // A worker in the state `Suspect` counts as unavailable, because it does not answer.
         row.is_some_and(|row| matches!(row.state, RowState::Ready | RowState::Degraded | RowState::Draining))
     })
 }

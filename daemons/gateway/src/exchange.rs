@@ -1,8 +1,8 @@
 //! Messages between reactors and hubs, and the queues that other threads fill for a reactor.
 //!
-//! A reactor calls its hub ([`EventHandler`]). Other threads collect what they have for a reactor, such as items of workers, and post it as one
-//! batch. They wake the reactor only when it sleeps. The queue of a reactor has no limit of its own: the limit of unsettled SENDs bounds the
-//! answers in it, and the output budget ([`Budget`]) bounds the RECVs.
+//! Each reactor calls its own hub ([`EventHandler`]). Other threads collect their messages for a reactor, such as items from workers, and post them
+//! as one batch. They wake the reactor only if it is sleeping. The queue of a reactor is unbounded, but its content is limited indirectly: answers by
+//! the limit of unanswered SENDs, and RECVs by the output budget ([`Budget`]).
 
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,7 +25,7 @@ mod mailbox;
 pub use handshakes::{Handshake, Handshakes};
 pub use mailbox::Mailbox;
 
-/// Location of a connection. A slot can be reused, but never with the same connection id.
+/// Location of a connection. A slot can be reused by a later connection, which then has another connection id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct At {
     pub conn: ConnId,
@@ -64,17 +64,17 @@ impl Transport {
 #[derive(Debug)]
 pub struct Login {
     pub at: At,
-    /// The frame. Its uid is valid.
+    /// The CONNECT frame. Its uid has been validated.
     pub connect: Connect,
     /// Negotiated protocol version.
     pub version: Version,
     /// The client uses JSON-RPC.
     pub json: bool,
-    /// JSON-RPC: spelling of keys.
+    /// JSON-RPC: whether keys are sent only in camelCase, or also in snake_case.
     pub dialect: Dialect,
     /// JSON-RPC: id of the request.
     pub id: Option<Id>,
-    /// Address of the client, to be shown to people.
+    /// Address of the client, only for display.
     pub peer: String,
     /// Time of the accept. Unit: monotonic ms.
     pub accepted_ms: u64,
@@ -85,29 +85,29 @@ pub struct Login {
 /// A SEND of an authenticated connection.
 #[derive(Debug, Clone)]
 pub struct SendEvent {
-    /// Bucket of its uid.
+    /// Bucket of the sender's uid.
     pub bucket: Bucket,
     /// Id of the message.
     pub message_id: MessageId,
-    /// Time when it was accepted. Unit: monotonic ms.
+    /// Time when the gateway accepted the SEND. Unit: monotonic ms.
     pub accepted_ms: u64,
     pub sent: Sent,
 }
 
-/// Data of a SEND that its answer needs.
+/// Fields of a SEND that are needed to answer it.
 #[derive(Debug, Clone)]
 pub struct Sent {
     /// Connection to answer.
     pub at: At,
-    /// Sequence of the client, repeated in the answer.
+    /// Sequence number that the client chose. It is echoed in the answer.
     pub client_seq: u32,
-    /// Flags of the frame, repeated in the answer.
+    /// Flags of the frame. They are echoed in the answer.
     pub flags: Flags,
     /// JSON-RPC: id of the request.
     pub id: Option<Box<Id>>,
-    /// Bytes that count against the connection's limit for unsettled SENDs, until [`Command::Sendack`].
+    /// Size of the SEND. It counts against the connection's limit for unanswered SENDs until [`Command::Sendack`]. Unit: bytes.
     pub cost: u32,
-    /// Time when it was accepted, to measure the time until its answer. Unit: monotonic µs.
+    /// Time when the gateway accepted the SEND, for the latency metric. Unit: monotonic µs.
     pub accepted_us: u64,
     /// Encoded `wk_link::item::Send`, which has the client's message number.
     pub body: Bytes,
@@ -117,7 +117,7 @@ pub struct Sent {
 #[derive(Debug)]
 pub struct SubEvent {
     pub at: At,
-    /// The frame. Its channel id is valid.
+    /// The SUB frame. Its channel id has been validated.
     pub sub: Sub,
     /// JSON-RPC: id of the request.
     pub id: Option<Id>,
@@ -131,33 +131,33 @@ pub enum CloseReason {
     Peer,
     /// The client sent a DISCONNECT or a WebSocket CLOSE.
     ClientClosed,
-    /// Invalid bytes, or a frame at the wrong time.
+    /// The client sent invalid bytes, or a frame that is not allowed at this stage.
     Malformed,
-    /// No CONNECT, or no answer to it, in time.
+    /// The CONNECT, or the answer to it, did not arrive in time.
     Handshake,
-    /// Nothing received for the idle time.
+    /// The client sent nothing within the idle timeout.
     Idle,
     /// The CONNECT was refused.
     Refused,
-    /// A worker asked for it.
+    /// A worker asked the gateway to close the connection.
     Kicked,
-    /// Too much output waits for this connection.
+    /// This connection has too much unsent output.
     OutputFull,
-    /// Too much output waits for all connections, and much of it for this one.
+    /// All connections together have too much unsent output, and this one has a large amount.
     OutputBudget,
-    /// Output waits, and the peer has taken nothing for too long.
+    /// The client has not read its pending output for too long.
     OutputStalled,
-    /// Too many connections from its address.
+    /// There are too many connections from the client's address.
     AddressLimit,
-    /// The gateway stops.
+    /// The gateway is stopping.
     Stopping,
     /// A panic was caught while bytes of the connection were handled.
     Panicked,
     /// The TLS handshake failed or the session broke: invalid bytes, no common version or cipher, or no certificate.
     Tls,
-    /// All open files for clients are in use.
+    /// All file descriptors for clients are in use.
     Full,
-    /// All connections together hold too much unfinished input, and this one holds a part of it.
+    /// All connections together buffer too much unprocessed input, and this one buffers a large amount.
     InputBudget,
 }
 
@@ -202,8 +202,8 @@ impl CloseReason {
         Self::InputBudget,
     ];
 
-    /// True when the client gets a CLOSE of its WebSocket or TLS session. False if the client is gone or does not read, or if its output is damaged
-    /// by a bug or a broken session.
+    /// True when the gateway sends a WebSocket CLOSE or a TLS `close_notify` before it closes the socket. False if the client is gone or does not
+    /// read, or if a panic or a TLS error may have corrupted the output.
     pub fn is_told(self) -> bool {
         !matches!(self, Self::Peer | Self::OutputFull | Self::OutputBudget | Self::OutputStalled | Self::Panicked | Self::Tls)
     }
@@ -216,8 +216,8 @@ impl CloseReason {
 
 /// Handles the events of reactors. Implemented by their hubs, and by tests.
 pub trait EventHandler: std::fmt::Debug + Send + Sync {
-    /// Runs one round of the hub, on the thread of its reactor. Takes all of `events` and `posted`. Puts the commands for the reactor into
-    /// `commands`, which must be empty. Returns the latest time for the next call. Unit: monotonic ms.
+    /// Runs one round of the hub, on the thread of its reactor. Drains `events` and `posted`. Puts the commands for the reactor into `commands`,
+    /// which must be empty. Returns the time by which the hub must be called again. Unit: monotonic ms.
     fn turn(
         &self,
         reactor: u16,
@@ -235,31 +235,31 @@ pub enum Event {
     Login(Box<Login>),
     /// A SEND.
     Send(SendEvent),
-    /// A SUB. A connection can have [`crate::limits::SUBS_OPEN_MAX`] of them open.
+    /// A SUB. A connection can have at most [`crate::limits::SUBS_OPEN_MAX`] unanswered SUBs.
     Sub(Box<SubEvent>),
     /// A RECVACK, with the bucket of the uid.
     Recvack(Bucket, Receipt),
-    /// A connection whose [`Event::Login`] was reported has ended. Its socket may still be open. This is always its last event.
+    /// A connection has ended. Reported only after an [`Event::Login`], and always as the connection's last event. Its socket may still be open.
     Closed(At, CloseReason),
     /// This reactor has stopped accepting connections.
     AcceptStopped(u16),
-    /// This reactor has no connections any more, after [`Command::Drain`].
+    /// This reactor has closed all its connections after [`Command::Drain`].
     Drained(u16),
     /// The reactor has ended because its driver failed.
     Failed(u16, String),
 }
 
-/// Content of a reactor's mailbox. Both kinds are in one queue, so that they stay in order.
+/// Entry in a reactor's mailbox. Both variants share one queue, so that they stay in order.
 #[derive(Debug)]
 pub enum Posted {
-    /// For the hub, which turns it into commands.
+    /// Message for the reactor's hub, which turns it into commands.
     Heard(Heard),
-    /// For the reactor itself.
+    /// Command for the reactor itself.
     Command(Command),
 }
 
 impl Posted {
-    /// Returns the command, if it is one.
+    /// Returns the command; `None` for a message to the hub.
     pub fn command(self) -> Option<Command> {
         if let Self::Command(command) = self { Some(command) } else { None }
     }
@@ -274,23 +274,23 @@ impl From<Command> for Posted {
 /// Connections that get the same frame. Most messages are for one or two.
 pub type Conns = SmallVec<[ConnId; 2]>;
 
-/// Message of a worker for the hub of a reactor.
+/// Message from a worker to the hub of a reactor.
 #[derive(Debug, Clone)]
 pub enum Heard {
-    /// Item for a connection of this reactor, with the place of the worker.
+    /// Item for a connection of this reactor. The [`Place`] is the worker that sent it.
     Item(Place, Kind, Bytes),
     /// Frame for connections of this reactor, see [`wk_link::item::FrameOut`].
     Frame(Bytes, Conns),
-    /// Answer to a SEND of this reactor or of another one.
+    /// Answer to a SEND whose reactor is unknown. Every hub gets a copy.
     AnySendack(Bytes),
     /// The push worker has received the item with this token.
     Received(u64),
-    /// The user worker has settled this SEND.
+    /// The user worker has finished (settled) this SEND.
     Settled(MessageId),
 }
 
 impl Heard {
-    /// Size of the content; for a frame, of the output that it becomes. Unit: bytes.
+    /// Size of the content. For a frame, this is its size times the number of its connections. Unit: bytes.
     pub fn len(&self) -> usize {
         match self {
             Self::Item(_, _, body) | Self::AnySendack(body) => body.len(),
@@ -314,29 +314,31 @@ pub enum Command {
     StopAccept,
     /// Take over an accepted socket from the main reactor.
     Adopt(OwnedFd, Transport),
-    /// Answer to a login. True: the connection is open once these bytes are written. False: it is closed after them.
+    /// Answer to a login. If the flag is true, the client is logged in once these bytes are written. If it is false, the connection is closed after
+    /// them.
     Connack(At, Bytes, bool),
-    /// Answer to a SEND: bytes (may be empty), the cost to give back, and the time of the SEND ([`Sent::accepted_us`]).
+    /// Answer to a SEND: the bytes to write (may be empty), [`Sent::cost`] and [`Sent::accepted_us`].
     Sendack(At, Bytes, u32, u64),
-    /// Answer to a SUB: bytes (may be empty).
+    /// Answer to a SUB: the bytes to write (may be empty).
     Suback(At, Bytes),
     /// A RECV for the client.
     Write(At, Bytes),
-    /// Send a frame (may be empty), then close after this time. Unit: ms.
+    /// Send a frame (may be empty), then close the connection after this delay. Unit: ms.
     Kick(At, Bytes, u32),
     /// Close at once.
     Close(At, CloseReason),
-    /// Continue with SENDs that waited for a link ([`Shared::hold`]) or for message ids, and with TLS handshakes ([`Handshakes::hold`]).
+    /// Resume work that had to wait: SENDs that were held back for a full link ([`Shared::hold`]) or for lack of message ids, and TLS handshakes
+    /// ([`Handshakes::hold`]).
     Resume,
-    /// Stop accepting connections and passing SENDs to workers, for good. Connected clients may still log in.
+    /// Permanently stop accepting connections and passing SENDs to workers. Clients that are already connected may still log in.
     Quiesce,
-    /// Answer, to show that the loop of the reactor still runs.
+    /// Reply on this channel, to show that the reactor's loop is still running.
     HealthCheck(oneshot::Sender<()>),
-    /// Report the connections from this slot on. A part covers [`crate::limits::INSPECT_MAX`] slots.
+    /// Report the connections in the next [`crate::limits::INSPECT_MAX`] slots, starting at this slot.
     Inspect(usize, oneshot::Sender<Part>),
-    /// Cancel all requests to the kernel and serialize every connection, so that another program can take over in this process.
+    /// Cancel all requests to the kernel and serialize every connection, so that a new gateway program can take them over in this process.
     Halt(Halt),
-    /// Continue with connections of the previous program.
+    /// Take over connections from the previous gateway program.
     Take(Moved),
     /// Half-close every connection after its last byte, then close it. Answered by [`Event::Drained`]. The reactor then ends.
     Drain,
@@ -345,17 +347,17 @@ pub enum Command {
 /// State shared by hubs and reactors.
 #[derive(Debug, Default)]
 pub struct Shared {
-    /// Pass no SENDs to workers for now, because a link is full. [`Command::Resume`] follows when there is room.
+    /// While true, reactors pass no SENDs to workers, because a link is full. [`Command::Resume`] follows when the link has room.
     pub hold: AtomicBool,
     /// Output that came from workers and is not sent yet.
     pub output: Budget,
-    /// Input that is incomplete, or waits.
+    /// Input from clients that is incomplete or held back.
     pub input: Budget,
     /// TLS handshakes in progress.
     pub handshakes: Handshakes,
     newcomers: AtomicU64,
     clients: AtomicU64,
-    /// Latest token of a SUB.
+    /// Last token that was assigned to a SUB.
     last_sub: AtomicU64,
     away: AwayBuckets,
     /// Last time when a bucket had no available worker. Unit: monotonic ms.
@@ -363,7 +365,7 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// True when a worker that a login of this bucket needs is not available. Handshake timers are then paused.
+    /// True when a worker that is needed for logins in this bucket is unavailable. Login timeouts are then extended.
     pub fn is_away(&self, bucket: Bucket) -> bool {
         self.away.get(bucket)
     }
@@ -378,7 +380,7 @@ impl Shared {
         self.newcomers.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Removes a newcomer from the count, because the hub knows it now or it has ended without a CONNECT.
+    /// Stops counting an accepted connection, because its CONNECT has reached the hub or it has ended without a CONNECT.
     pub fn newcomer_left(&self) {
         self.newcomers.fetch_sub(1, Ordering::SeqCst);
     }
@@ -398,18 +400,18 @@ impl Shared {
         self.clients.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Next token for a SUB. It is small, so it never equals the token of a connection. That is the connection id, which begins with the node
-    /// number.
+    /// Returns a new token for a SUB. Sessions use their connection id as token. The two cannot collide: SUB tokens are small, and connection ids
+    /// have the node number in their high bits.
     pub fn next_sub(&self) -> u64 {
         self.last_sub.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Latest token of a SUB; 0: there was none.
+    /// Last token that was assigned to a SUB; 0: none yet.
     pub fn last_sub(&self) -> u64 {
         self.last_sub.load(Ordering::Relaxed)
     }
 
-    /// Continues after the last SUB token of the previous program in this process.
+    /// Makes new SUB tokens larger than `last_sub`, the last token of the previous gateway program in this process.
     pub fn go_on_behind(&self, last_sub: u64) {
         self.last_sub.fetch_max(last_sub, Ordering::Relaxed);
     }
@@ -459,7 +461,7 @@ impl AwayBuckets {
     }
 }
 
-/// Memory that all connections together use.
+/// Counts the memory that all connections use together.
 #[derive(Debug, Default)]
 pub struct Budget(AtomicU64);
 

@@ -1,7 +1,7 @@
-//! Finds the reactor for an item of a worker.
+//! Finds the reactor that must get an item from a worker.
 //!
-//! Most items begin with a connection id, which names the reactor. A SENDACK names only its message, so a table of fixed size remembers which
-//! reactor sent each message to its worker. A later message can overwrite the entry. The SENDACK then goes to all hubs.
+//! Most items begin with a connection id, from which the reactor can be computed. A SENDACK has only a message id. So a table of fixed size maps the
+//! id of each SEND to the reactor that received it. A later SEND can overwrite an entry. The SENDACK of the overwritten SEND then goes to all hubs.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -12,25 +12,25 @@ use wk_types::{ConnId, Incarnation, MessageId};
 const SENDS: usize = 1 << SENDS_BITS;
 const SENDS_BITS: u32 = 16;
 
-/// Counter for the connection id of the nth connection that a reactor takes. The counter modulo the number of reactors is the reactor, so two
-/// reactors never create the same counter.
+/// Returns the counter part of the connection id for a reactor's nth connection. The counter modulo the number of reactors is the index of the
+/// reactor, so two reactors never create the same counter.
 pub fn counter(life: Incarnation, nth: u64, reactor: u16, reactors: u16) -> u64 {
     let reactors = u64::from(reactors.max(1));
-    // Begin in the lower half, so that the counter never wraps. A wrap would mix reactors up.
+    // Start in the lower half of the range, so that the counter never wraps. After a wrap, the modulo could give the wrong reactor.
     let first = (life & (ConnId::COUNTER_MAX / 2)).next_multiple_of(reactors);
     first + nth * reactors + u64::from(reactor)
 }
 
-/// Reactor of a connection. Connections of an earlier program in this process follow the same rule, whatever number of reactors that program
-/// had.
+/// Returns the reactor of a connection. Connections that were taken over from an earlier gateway program are assigned by the same rule, even if that
+/// program had another number of reactors.
 pub fn reactor_of(conn: ConnId, reactors: usize) -> usize {
     usize::try_from(conn.counter() % reactors.max(1) as u64).unwrap_or(0)
 }
 
-/// Finds connections and SENDs. Shared by all threads, without a lock.
+/// Maps connections and SENDs to their reactors. Shared by all threads, without a lock.
 pub struct Finder {
     reactors: usize,
-    /// Each entry has the bits of the hashed id that its index does not determine, and the number of the reactor, counted from 1.
+    /// The high bits of an entry are the second value from [`split`], which identifies the message. The low bits are the index of the reactor plus 1.
     sends: Box<[AtomicU64]>,
 }
 
@@ -41,7 +41,7 @@ impl std::fmt::Debug for Finder {
 }
 
 impl Finder {
-    /// `reactors`: their number.
+    /// Creates a finder for this number of reactors.
     #[must_use]
     pub fn new(reactors: usize) -> Self {
         // With one reactor there is nothing to find.
@@ -54,9 +54,9 @@ impl Finder {
         reactor_of(conn, self.reactors)
     }
 
-    /// Reactor for an item; `None`: it can be any.
+    /// Returns the reactor for an item; `None`: it is unknown.
     pub fn of_item(&self, kind: Kind, body: &[u8]) -> Option<usize> {
-        // A shorter body is unreadable. The hub that gets it reports that.
+        // If the body is too short for an id, use 0. The hub that gets the item then reports it as unreadable.
         let first = body.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
         match kind {
             Kind::Sendack => self.of_send(first.cast_signed()),
@@ -68,12 +68,12 @@ impl Finder {
     pub fn note_send(&self, id: MessageId, reactor: usize) {
         let (place, rest) = split(id);
         if let Some(send) = self.sends.get(place) {
-            // Relaxed order is enough: the answer comes later over the links, whose locks order both.
+            // `Relaxed` is enough: the SEND and its answer pass through the locks of the links, so this store happens before the load.
             send.store(rest | (reactor as u64 + 1), Ordering::Relaxed);
         }
     }
 
-    /// Reactor that has passed a SEND to a worker; `None`: it can be any.
+    /// Returns the reactor that has passed this SEND to a worker; `None`: it is unknown.
     pub fn of_send(&self, id: MessageId) -> Option<usize> {
         if self.reactors == 1 {
             return Some(0);
@@ -84,8 +84,8 @@ impl Finder {
     }
 }
 
-/// Hashes an id, and splits the hash into an index of the table and the remaining bits, shifted to the top. Together they identify the id,
-/// because the hash is reversible.
+/// Hashes an id. Returns the top bits of the hash as an index into the table, and the remaining bits shifted to the top. The two values together
+/// identify the id, because the hash is reversible.
 fn split(id: MessageId) -> (usize, u64) {
     let id = id.cast_unsigned();
     // Spread consecutive ids over the table, whichever part of the id has changed.
@@ -117,7 +117,7 @@ mod tests {
     fn a_send_is_found_where_it_was_or_not_at_all() {
         let finder = Finder::new(3);
         let first = first_id(1_800_000_000_000, NodeId(1), 0);
-        // More ids than the table has places, as in a rush.
+        // Use more ids than the table has entries, as under heavy load.
         let ids: Vec<MessageId> = (0..100_000).map(|n| first + (((n / 64) << 22) | ((n / 32 % 2) << 9) | (n % 32))).collect();
         let reactor = |nth: usize| nth * 7 % 3;
         ids.iter().enumerate().for_each(|(nth, id)| finder.note_send(*id, reactor(nth)));

@@ -1,5 +1,6 @@
-//! A hub has the sessions and unanswered SENDs of one reactor. It turns events of connections into items for workers, and items of workers into
-//! commands for the reactor. It has no thread: the reactor calls it. It uses no sockets and never waits. [`crate::hubs`] has all hubs.
+//! A hub keeps the sessions and unanswered SENDs of one reactor. It turns events from connections into items (messages on a link) for workers, and
+//! items from workers into commands for the reactor. It has no thread of its own: the reactor calls it. It uses no sockets and never blocks.
+//! [`crate::hubs`] manages all hubs.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -47,16 +48,17 @@ pub struct Hub {
     /// Commands for the reactor.
     commands: Vec<Command>,
     encoder: Encoder,
-    /// Frames for clients. They are not kept, so they share no memory with items.
+    /// Allocates the frames for clients. It is separate from `encoder`, because frames are freed soon, and items are kept until workers acknowledge
+    /// them.
     frames: Encoder,
     scratch: Vec<u8>,
-    /// RECVACKs of this turn, with the push workers that wait for them, and the buckets of the uids.
+    /// RECVACKs collected since the last [`Hub::finish`], each with the push worker to send it to and the bucket of the uid.
     receipts: Vec<(Option<Place>, Bucket, Receipt)>,
     /// Answers to SUBs, by token. They wait until the push worker has received the subscription.
     subs: HashMap<u64, (At, Bytes)>,
     /// Items were given to the links, so the links must be flushed.
     pushed: bool,
-    /// SENDs in flight that this hub has added to the metric.
+    /// Number of SENDs in flight that this hub has currently added to the gauge, which all hubs share.
     counted: i64,
 }
 
@@ -109,7 +111,7 @@ impl Hub {
         }
     }
 
-    /// Turns a message of a worker into commands. Commands go to the reactor unchanged.
+    /// Handles an entry of the mailbox. A message from a worker is turned into commands. A command is passed to the reactor unchanged.
     pub fn on_posted(&mut self, posted: Posted) {
         match posted {
             Posted::Heard(heard) => self.on_heard(heard),
@@ -137,7 +139,7 @@ impl Hub {
             Kind::Kick => item::Kick::decode(body).map(|x| self.on_kick(from, &x)),
             Kind::Sendack => item::Sendack::decode(body).map(|x| self.on_sendack(&x)),
             Kind::LongSendack => item::LongSendack::decode(body).map(|x| self.on_sendack(&x.ack)),
-            // UNTIL 0.4: a push worker of an earlier release sends it.
+            // UNTIL 0.4: only push workers of an earlier release send this kind.
             Kind::RecvOut => item::RecvOut::decode(body).map(|x| self.on_recv_out(&x, body)),
             other => {
                 self.metrics.item_errors.inc();
@@ -150,14 +152,14 @@ impl Hub {
         }
     }
 
-    /// Handles the token of an item that a push worker has received. The worker now knows that connection or subscription.
+    /// Handles the confirmation that a push worker has received an item. `token` identifies a session or a SUB, which can now be answered.
     pub fn on_received(&mut self, token: u64) {
         if !self.answer_sub(token) {
             self.open(ConnId(token));
         }
     }
 
-    /// Refuses an item that is in quarantine because two workers crashed on it. It may belong to another hub.
+    /// Refuses an item that is in quarantine because two workers crashed on it. Does nothing if the item belongs to another hub.
     pub fn on_poison(&mut self, item: &Poisoned) {
         match item.kind {
             Kind::Send => self.answer_self(item.token.cast_signed()),
@@ -167,13 +169,14 @@ impl Hub {
                 }
             }
             Kind::SessionUp => self.close(ConnId(item.token), CloseReason::Refused),
-            // Without an answer, the client asks again, or gets nothing of that channel.
+            // The SUB gets no answer. The client either repeats it, or gets no messages from that channel.
             Kind::Subscribe | Kind::Unsubscribe => drop(self.subs.remove(&item.token)),
             _ => {}
         }
     }
 
-    /// Sessions of these buckets, as items for a pool: those that wait for an answer, and the others.
+    /// Encodes the sessions in these buckets as items for the workers of `pool`. The first list has the sessions with unanswered SENDs, the second
+    /// list has all others.
     #[must_use]
     pub fn sessions_of(&mut self, pool: Pool, buckets: &dyn Fn(Bucket) -> bool) -> [Vec<Told>; 2] {
         let waiting: HashSet<ConnId> = self.in_flight.conns().collect();
@@ -204,7 +207,7 @@ impl Hub {
         self.in_flight.next_due_ms()
     }
 
-    /// Ends a turn. Moves the commands for the reactor into `commands`, which must be empty. Returns true when links have something to send.
+    /// Ends a round of the hub. Moves the commands for the reactor into `commands`, which must be empty. Returns true if the links must be flushed.
     pub fn finish(&mut self, commands: &mut Vec<Command>) -> bool {
         debug_assert!(commands.is_empty(), "what came before has been taken");
         self.tell_receipts();
@@ -229,7 +232,7 @@ impl Hub {
         self.in_flight.open() + logins as u64
     }
 
-    /// Number of connections that the workers know.
+    /// Number of sessions, including those whose login is not complete.
     pub fn sessions(&self) -> usize {
         self.sessions.len()
     }
@@ -269,7 +272,7 @@ impl Hub {
 
     fn on_closed(&mut self, conn: ConnId) {
         let Some(session) = self.sessions.remove(&conn) else { return };
-        // Send the RECVACKs first. Otherwise the push worker would report these messages as missed.
+        // Send pending RECVACKs first. Otherwise the push worker would treat the acknowledged messages as not delivered.
         self.tell_receipts();
         if session.is_authenticated() {
             self.metrics.sessions.dec();
@@ -277,14 +280,14 @@ impl Hub {
             self.tell_push(session.bucket, Kind::SessionDown, body, 0);
         }
         if matches!(session.state, State::Refused) {
-            // The user worker refused the connection, so it has nothing to forget.
+            // The user worker refused the login, so it has no state to remove.
             return;
         }
         let body = self.encoder.encode(&item::Closed { conn, uid: &session.uid, device_flag: session.device_flag });
         self.tell_user(session.bucket, Kind::Closed, body, 0);
     }
 
-    /// Reports the RECVACKs of this turn, with one item for each push worker.
+    /// Sends the collected RECVACKs, with one item for each push worker.
     fn tell_receipts(&mut self) {
         let mut receipts = std::mem::take(&mut self.receipts);
         receipts.sort_unstable_by_key(|(owner, ..)| *owner);
@@ -296,7 +299,8 @@ impl Hub {
                     let body = self.encoder.copy(&self.scratch);
                     self.tell_push(*bucket, Kind::Receipts, body, 0);
                 }
-                // UNTIL 0.4: remove this loop. Without an owner, nobody waits for these RECVACKs.
+                // UNTIL 0.4: remove this loop. It sends RECVACKs one by one, for push workers of an earlier release. It also runs if the bucket has
+                // no push worker, but then no worker needs the RECVACKs.
                 _ => {
                     for (_, bucket, Receipt { conn, message_id, message_seq }) in of_one {
                         let ack = item::Recvack { conn: *conn, message_id: *message_id, message_seq: *message_seq, flags: 0, uid: "" };
@@ -318,7 +322,7 @@ impl Hub {
     fn tell_push(&mut self, bucket: Bucket, kind: Kind, body: Bytes, token: u64) {
         self.pushed = true;
         if let Some(uplink) = &self.uplink {
-            // A token means that the answer to the client waits until the worker has received the item.
+            // If the item has a token, the answer to the client waits until the worker confirms that it has received the item.
             let keep = if token == 0 { Keep::UntilReceived } else { Keep::UntilConfirmed };
             uplink.push(bucket, kind, body, keep, token);
         }

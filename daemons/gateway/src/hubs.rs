@@ -1,11 +1,11 @@
-//! The hubs of all reactors, and their connection to the main thread, which has the links to the workers.
+//! The hubs of all reactors, and their interface to the main thread, which runs the links to the workers.
 //!
-//! Each reactor calls its own hub, so there is no thread or lock that every message has to pass. Messages of workers are only sorted here, and
-//! go to the reactor that has the connection. The main thread reads hubs for work that concerns all connections: snapshots for new workers,
-//! lists, drains. So each hub has a lock, which its reactor holds while it runs the hub.
+//! Each reactor calls its own hub, so there is no thread or lock that every message has to pass. This module only routes each message from a worker
+//! to the reactor that has the connection. The main thread accesses the hubs for work that concerns all connections: snapshots for new workers,
+//! connection lists, and drains. So each hub has a lock, which its reactor holds while it runs the hub.
 //!
-//! INVARIANT: a hub changes a session and sends the item about the change under one lock. So every change is in the snapshot, or its item comes
-//! after the snapshot.
+//! INVARIANT: a hub holds its lock while it changes a session and queues the item that reports the change. So a new worker learns of every change:
+//! either from the snapshot, or from an item after the snapshot.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -29,10 +29,10 @@ mod handover;
 
 pub use handover::Left;
 
-/// Reports of reactors about themselves.
+/// Status that reactors report to the main thread.
 #[derive(Debug, Default)]
 pub struct Reports {
-    /// Reactors that have stopped accepting since the last [`Command::StopAccept`].
+    /// Number of reactors that have stopped accepting since the last [`Command::StopAccept`].
     pub accept_stopped: u32,
     /// Reactors that have ended after their drain.
     pub drained: Vec<u16>,
@@ -40,7 +40,7 @@ pub struct Reports {
     pub failed: Option<String>,
 }
 
-/// Messages of one item, each with its reactor; `None`: all reactors.
+/// The messages into which one item is split, each with its target reactor; `None`: all reactors.
 type Shares = SmallVec<[(Option<usize>, Heard); 1]>;
 
 pub struct Hubs {
@@ -48,15 +48,15 @@ pub struct Hubs {
     metrics: Metrics,
     finder: Finder,
     hubs: Vec<Mutex<Hub>>,
-    /// Mailboxes of the reactors, once these run.
+    /// Mailboxes of the reactors. Set when the reactors have started.
     reactors: OnceLock<Vec<Arc<Mailbox<Posted>>>>,
     /// Links to the workers, once they exist.
     uplink: OnceLock<Arc<dyn Uplink>>,
-    /// Messages of workers, sorted by reactor. Empty between two batches.
+    /// Reused buffers that group a batch of worker messages by reactor. They are empty between two batches.
     sorted: Mutex<Vec<Vec<Posted>>>,
-    /// Output in messages of workers that reactors have not taken yet.
+    /// Size of the worker messages that are still in the mailboxes of reactors.
     posted: Budget,
-    /// Time of the last item of a worker. Unit: monotonic ms.
+    /// Time when the last item from a worker arrived. Unit: monotonic ms.
     last_item_ms: AtomicU64,
     reports: Mutex<Reports>,
     /// Wakes the main thread when there is a report, or when a link is full.
@@ -119,7 +119,7 @@ impl Hubs {
         }));
     }
 
-    /// Splits the connections of a frame by reactor.
+    /// Splits a frame for many connections into one message for each reactor.
     fn share(&self, body: &Bytes) -> Shares {
         let mut shares = Shares::new();
         let Ok(out) = item::FrameOut::decode(body) else {
@@ -137,7 +137,8 @@ impl Hubs {
         shares
     }
 
-    /// False while the reactors have much output of push workers to take. They never wait for a worker.
+    /// False while the mailboxes of the reactors hold too much output. The links from push workers are then not read. This cannot deadlock, because
+    /// reactors never wait for a worker.
     #[must_use]
     pub fn has_room(&self) -> bool {
         self.posted.get() < POSTED_BYTES_MAX
@@ -145,12 +146,12 @@ impl Hubs {
 
     /// Handles tokens of items that a push worker has received.
     pub fn on_push_done(&self, tokens: &[u64]) {
-        // Few tokens belong to SUBs. They go to all hubs, because a table for them is not worth it.
+        // Tokens of SUBs go to all hubs. They are rare, so a table that maps them to reactors is not worth it.
         let of = |token: u64| (token > self.shared.last_sub()).then(|| self.finder.of_conn(ConnId(token)));
         self.sort(tokens.iter().map(|token| (of(*token), Heard::Received(*token))));
     }
 
-    /// Handles tokens of SENDs that a user worker has settled.
+    /// Handles the tokens of SENDs that a user worker has finished (settled).
     pub fn on_user_done(&self, tokens: &[u64]) {
         let ids = tokens.iter().map(|token| token.cast_signed());
         self.sort(ids.map(|id| (self.finder.of_send(id), Heard::Settled(id))));
@@ -204,13 +205,13 @@ impl Hubs {
         self.mailboxes().iter().for_each(|reactor| reactor.post_one(command()));
     }
 
-    /// Snapshot of the sessions in the buckets that a worker owns, for a worker that has started. Sessions that wait for an answer come first.
+    /// Returns the snapshot for a worker that has just started: the sessions in the buckets that it owns. Sessions with unanswered SENDs come first.
     pub fn snapshot(&self, pool: Pool, owned: &dyn Fn(Bucket) -> bool) -> Vec<Told> {
         let mark = |kind| std::iter::once((kind, Bucket::default(), Bytes::new()));
         mark(Kind::SnapshotBegin).chain(self.sessions_of(pool, owned)).chain(mark(Kind::SnapshotEnd)).collect()
     }
 
-    /// Sessions of these buckets, as items for a pool. Those that wait for an answer come first.
+    /// Encodes the sessions in these buckets as items for the workers of `pool`. Sessions with unanswered SENDs come first.
     #[must_use]
     pub fn sessions_of(&self, pool: Pool, buckets: &dyn Fn(Bucket) -> bool) -> Vec<Told> {
         let (mut all, mut others) = (Vec::new(), Vec::new());
@@ -238,7 +239,7 @@ impl Hubs {
         self.shared.hold.load(Ordering::Relaxed)
     }
 
-    /// Does the work that belongs to no reactor: resumes SENDs when the links have room, and handles messages for reactors that have ended.
+    /// Does the work of the main thread: resumes SENDs when the links have room again, and handles the messages for reactors that have ended.
     pub fn look_after(&self, now_ms: u64) {
         if self.is_holding() && !self.uplink.get().is_some_and(|uplink| uplink.congested()) {
             self.shared.hold.store(false, Ordering::Relaxed);
@@ -250,7 +251,7 @@ impl Hubs {
             let Some(mailbox) = self.mailboxes().get(usize::from(reactor)) else { continue };
             let mut posted = Vec::new();
             mailbox.take(&mut posted);
-            // Its connections are closed, but workers still answer their last SENDs.
+            // The reactor's connections are closed, but workers may still answer their last SENDs.
             self.turn(reactor, now_ms, &mut Vec::new(), &mut posted, &mut Vec::new());
         }
     }
@@ -260,7 +261,7 @@ impl Hubs {
         self.open_work() == 0 && now_ms >= self.last_item_ms.load(Ordering::Relaxed).saturating_add(quiet_ms)
     }
 
-    /// Number of unsettled items or of unanswered SENDs, whichever is larger.
+    /// Returns the larger of two counts: items that workers have not acknowledged (settled), and unanswered SENDs.
     #[must_use]
     pub fn unsettled(&self) -> u64 {
         let open = self.hubs.iter().map(|hub| hub.lock().sends_open()).sum();
@@ -278,7 +279,7 @@ impl Hubs {
         self.shared.newcomers()
     }
 
-    /// Number of connections that the workers know.
+    /// Number of sessions, including those whose login is not complete.
     #[must_use]
     pub fn sessions(&self) -> usize {
         self.hubs.iter().map(|hub| hub.lock().sessions()).sum()

@@ -1,4 +1,6 @@
-//! Table of the SENDs that a worker has and that are not answered, by message id. Does no I/O: the caller passes the time.
+//! Table of the SENDs that were passed to a worker and are not answered yet, by message id. Does no I/O: the caller passes the time.
+//!
+//! The link to the worker keeps each SEND in its *ring* (a replay buffer) until the SEND is *settled*, which means that it need not be sent again.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::hash::BuildHasherDefault;
@@ -16,11 +18,11 @@ use crate::session::NumberHasher;
 /// SEND that was passed to a worker.
 #[derive(Debug)]
 pub struct Entry {
-    /// Its `id` and `body` are empty once the SEND is answered.
+    /// The fields `id` and `body` are emptied when the SEND is answered.
     pub sent: Sent,
-    /// Position of the item in the link's ring of unsettled items; `None` while its bucket moves, and after the ring has dropped the item.
+    /// Position of the SEND in the link's ring. `None` if its bucket was moving to another worker, or if the ring has already dropped it.
     pub ticket: Option<Ticket>,
-    /// The client has its answer. The entry stays only because the ring still holds the item.
+    /// True if the client already has an answer. The entry then stays only until the ring drops the SEND.
     pub answered: bool,
 }
 
@@ -60,7 +62,7 @@ impl Entry {
     }
 }
 
-/// Effect of a SENDACK.
+/// Tells the caller what to do with a SENDACK.
 #[derive(Debug)]
 pub enum Answer {
     /// Answer the client, and settle the item.
@@ -75,7 +77,7 @@ pub enum Answer {
 #[derive(Debug, Default)]
 pub struct InFlight {
     entries: HashMap<MessageId, Entry, BuildHasherDefault<NumberHasher>>,
-    /// Deadlines in the order of the accepts. Answered SENDs are skipped.
+    /// Deadlines, in the order in which the SENDs were accepted. It may still contain answered SENDs, which are skipped.
     deadlines: VecDeque<(u64, MessageId)>,
     open: u64,
 }
@@ -104,7 +106,7 @@ impl InFlight {
         answer
     }
 
-    /// True while an answer to this SEND has an effect.
+    /// True if the table has an entry for this SEND.
     pub fn knows(&self, id: MessageId) -> bool {
         self.entries.contains_key(&id)
     }
@@ -114,17 +116,17 @@ impl InFlight {
         self.entries.keys().copied()
     }
 
-    /// Notes that the item is settled, so that the ring has dropped it.
+    /// Records that the worker has settled the SEND, so the ring has dropped it.
     pub fn done(&mut self, id: MessageId) {
         match self.entries.get_mut(&id) {
             Some(entry) if entry.answered => drop(self.entries.remove(&id)),
-            // Its SENDACK comes over another link and may be late. If it never comes, the deadline applies.
+            // The SENDACK comes over another link and may arrive later. If it never arrives, the gateway answers at the deadline.
             Some(entry) => entry.ticket = None,
             None => {}
         }
     }
 
-    /// Takes the next SEND whose deadline has passed, so that the gateway answers it. The entry stays while the ring holds the item.
+    /// Returns the next SEND whose deadline has passed, and marks it as answered. The caller must send the answer.
     pub fn expire(&mut self, now_ms: u64) -> Option<(MessageId, Sent)> {
         loop {
             let (due, id) = *self.deadlines.front()?;
@@ -138,7 +140,7 @@ impl InFlight {
         }
     }
 
-    /// Marks a SEND as answered, because the gateway answers it itself now.
+    /// Marks a SEND as answered by the gateway, and returns the data for the answer. `None`: it is unknown or already answered.
     pub fn overdue(&mut self, id: MessageId) -> Option<Sent> {
         let entry = self.entries.get_mut(&id).filter(|e| !e.answered)?;
         entry.answered = true;
@@ -155,7 +157,7 @@ impl InFlight {
         self.deadlines.front().map(|(due, _)| *due)
     }
 
-    /// Connections that wait for an answer. Some appear more than once.
+    /// Returns the connection of each unanswered SEND. A connection can appear more than once.
     pub fn conns(&self) -> impl Iterator<Item = ConnId> {
         self.entries.values().filter(|e| !e.answered).map(|e| e.sent.at.conn)
     }
@@ -181,7 +183,7 @@ impl InFlight {
         entries.iter().map(|(id, entry)| entry.pack(*id, due.get(id).copied().unwrap_or(0))).collect()
     }
 
-    /// Restores the table. `place` returns where a connection is now. `None`: the state is invalid.
+    /// Restores the table. `place` returns the new location of a connection. `None`: the state is invalid.
     #[must_use]
     pub fn unpack(sends: Vec<pb::SendState>, place: impl Fn(ConnId) -> At) -> Option<Self> {
         let (mut entries, mut deadlines) = (HashMap::default(), BTreeSet::new());
@@ -253,7 +255,7 @@ mod tests {
     }
 
     proptest! {
-        /// In whatever order things happen: each SEND is answered exactly once, and no entry is left.
+        /// For any order of events, each SEND is answered exactly once, and no entry is left at the end.
         #[test]
         fn one_answer_each(events in prop::collection::vec((0u8..5, 1i64..20), 0..200)) {
             let mut table = InFlight::default();

@@ -1,24 +1,25 @@
-//! Gateway daemon: client connections on io_uring reactors, or epoll where there is no io_uring.
+//! Gateway daemon: serves client connections with io_uring, or with epoll if io_uring is not available.
 //!
-//! The gateway owns the client connections. It parses client frames and answers PING itself. CONNECTs and SENDs go to the user worker of the
-//! uid, RECVACKs to the push worker. The gateway writes to clients what the workers send back. It contains no business rules.
+//! The gateway owns the client connections. It parses client frames and answers PING itself. It passes CONNECTs and SENDs to the user worker that
+//! owns the uid, and RECVACKs to the push worker. It writes the answers and messages from workers to the clients, and encrypts the payloads of RECVs.
+//! It contains no business rules.
 //!
-//! Parts: [`reactor`] (threads with sockets, each with its own ring or epoll set), the [`hub`] of each reactor (sessions, unanswered SENDs),
-//! and the main thread (links, life cycle). They meet in [`exchange`] and [`hubs`]. [`connections`] lists clients for operators.
+//! Parts: [`reactor`] (threads with sockets, each with its own ring or epoll set), the [`hub`] of each reactor (sessions, unanswered SENDs), and the
+//! main thread (links to the workers, life cycle). They communicate through [`exchange`] and [`hubs`]. [`connections`] lists clients for operators.
 //!
 //! Invariants
-//! - Accepted input is never dropped silently. At a limit, the gateway stops reading from the client, or closes its connection with a counted
-//!   reason.
+//! - Accepted input is never dropped silently. At a limit, the gateway stops reading from the client, or closes the connection and counts the reason
+//!   in a metric.
 //! - Every SEND that was passed to a worker is answered once: by a worker, or by the gateway after the deadline.
 //! - CONNACK is written only after the push worker has received the session.
-//! - Two incarnations of the gateway never use the same connection id. Programs that replace each other in one process are one incarnation.
+//! - Connection ids are not reused after a restart of the gateway, or after a handover.
 //!
 //! The client protocol is `docs/protocol/client.md`, cited in this crate as client.md.
 //!
-//! Another program can replace this one in the same process and continue with its clients. [`service`] controls that. Each part of the state is
-//! serialized where it is defined (`handover` modules).
+//! In a *handover*, a new gateway program replaces this one in the same process, and the clients stay connected. [`service`] controls the handover.
+//! Each part of the state is serialized next to its definition, in a `handover` module.
 //!
-//! Deliberately absent: permissions, encryption of payloads, message storage.
+//! Not done here: authentication, permissions, decryption of SEND payloads, message storage.
 
 pub mod answers;
 mod away;

@@ -5,135 +5,139 @@ use std::time::Duration;
 use wk_types::limits::{FRAME_BODY_BYTES_MAX, RING_LOCKED_BYTES_MAX};
 use wk_wire::limits::JSON_BYTES_MAX;
 
-/// Unanswered SENDs of one connection. Why: `docs/links-and-moves.md` §6.
+/// Maximum number of unanswered SENDs of one connection. Why: `docs/links-and-moves.md` §6.
 pub const SENDS_OPEN_MAX: u32 = 64;
-/// Bytes of the unanswered SENDs of one connection. A larger SEND is passed to the worker when no other one is unanswered. Unit: bytes.
+/// Maximum total size of the unanswered SENDs of one connection. A single SEND may be larger: it waits until all earlier ones are answered.
+/// Unit: bytes.
 pub const SENDS_OPEN_BYTES_MAX: u32 = 256 << 10;
-/// Highest count of unacknowledged RECVs of one connection. RECVACKs beyond the count are dropped. The push worker remembers fewer RECVs, so it
-/// gets every RECVACK that it waits for.
+/// Upper limit for the counter of unacknowledged RECVs of one connection. A RECVACK is dropped when this counter is 0. The push worker tracks fewer
+/// RECVs than this limit, so it gets every RECVACK that it waits for.
 pub const RECVS_OPEN_MAX: u16 = 16_384;
-/// Unanswered SUBs of one connection. More are refused.
+/// Maximum number of unanswered SUBs of one connection. Further SUBs are refused.
 pub const SUBS_OPEN_MAX: u16 = 1024;
-/// Data channels that one connection may subscribe to.
+/// Maximum number of data channels to which one connection may subscribe.
 pub const SUBSCRIPTIONS_MAX: usize = 1024;
-/// Frames that are held back because of [`SENDS_OPEN_MAX`] or [`SENDS_OPEN_BYTES_MAX`]. Above it, the connection is not read. Unit: bytes.
+/// Maximum size of the frames that are held back because of [`SENDS_OPEN_MAX`] or [`SENDS_OPEN_BYTES_MAX`]. At this size the connection is no longer
+/// read. Unit: bytes.
 pub const PARKED_BYTES_MAX: usize = 1 << 20;
-/// Frames after CONNECT that are held back until the CONNACK is written. Above it, the connection is not read. Unit: bytes. Source: client.md §8.2.
+/// Maximum size of the frames that are held back between CONNECT and CONNACK. At this size the connection is no longer read. Unit: bytes. Source:
+/// client.md §8.2.
 pub const PARKED_BEFORE_LOGIN_BYTES_MAX: usize = 64 << 10;
-/// Unparsed input of one connection. Above it, the connection is closed. Unit: bytes. Source: client.md §13.
+/// Maximum unparsed input of one connection. Above it, the connection is closed. Unit: bytes. Source: client.md §13.
 pub const INPUT_BYTES_MAX: usize = 16 << 20;
-/// Unparsed JSON-RPC input of one connection: a text of the largest size, with white space around it. Unit: bytes.
+/// Maximum unparsed JSON-RPC input of one connection: room for the largest text and some white space. Unit: bytes.
 pub const JSON_INPUT_BYTES_MAX: usize = JSON_BYTES_MAX + (4 << 10);
-/// Unparsed input before the CONNECT is complete. A CONNECT has ids, a key and a token. Above it, the connection is closed. Unit: bytes.
+/// Maximum unparsed input before the CONNECT is complete. It is small, because a CONNECT has only ids, a key and a token. Above it, the connection is
+/// closed. Unit: bytes.
 pub const CONNECT_BYTES_MAX: usize = 16 << 10;
-/// Input of all connections that waits, or is not a complete message yet. Above it, connections with more than [`INPUT_CROWDED_BYTES_MAX`] are
-/// closed, first the one that has been silent for longest. Unit: bytes.
+/// Maximum buffered input of all connections together. Above it, connections that buffer more than [`INPUT_CROWDED_BYTES_MAX`] are closed, starting
+/// with the one that has been idle for longest. Unit: bytes.
 pub const INPUT_TOTAL_BYTES_MAX: u64 = 256 << 20;
-/// Above [`INPUT_TOTAL_BYTES_MAX`], only connections with more such input than this are closed. Most messages are smaller. Unit: bytes.
+/// When [`INPUT_TOTAL_BYTES_MAX`] is exceeded, connections that buffer at most this much input stay open. Most messages are smaller. Unit: bytes.
 pub const INPUT_CROWDED_BYTES_MAX: usize = 4 << 10;
-/// Input that is not a complete TLS record or handshake message yet. Above it, the connection is closed. Unit: bytes.
+/// Maximum size of an incomplete TLS record or handshake message. Above it, the connection is closed. Unit: bytes.
 pub const TLS_INPUT_BYTES_MAX: usize = 64 << 10;
-/// Steps of TLS handshakes that a reactor does in one round. With an RSA key, a step takes up to a millisecond, in which no other client is
-/// served.
+/// Maximum number of TLS handshake steps in one round of a reactor. With an RSA key, a step blocks the reactor for up to a millisecond.
 pub const HANDSHAKES_PER_ROUND: u32 = 8;
-/// Header block of a WebSocket upgrade. Unit: bytes. Source: client.md §2.3.
+/// Maximum size of the headers of a WebSocket upgrade. Unit: bytes. Source: client.md §2.3.
 pub const UPGRADE_BYTES_MAX: usize = 8 << 10;
-/// Headers of a WebSocket upgrade.
+/// Maximum number of headers of a WebSocket upgrade.
 pub const UPGRADE_HEADERS_MAX: usize = 64;
-/// One WebSocket message with all its fragments. Unit: bytes. Source: client.md §13.
+/// Maximum size of a WebSocket message with all its fragments. Unit: bytes. Source: client.md §13.
 pub const WS_MESSAGE_BYTES_MAX: u64 = 16 << 20;
-/// Output that waits for one connection. Above it, the connection is closed. Unit: bytes. Source: client.md §13.
+/// Maximum unsent output of one connection. Above it, the connection is closed. Unit: bytes. Source: client.md §13.
 pub const OUTPUT_BYTES_MAX: usize = 8 << 20;
-/// Output that waits for all connections of the process. Above it, connections with more than [`OUTPUT_CROWDED_BYTES_MAX`] are closed, first the one
-/// whose client has not read for longest. Unit: bytes.
+/// Maximum unsent output of all connections together. Above it, connections with more than [`OUTPUT_CROWDED_BYTES_MAX`] are closed, starting with the
+/// one whose client has not read for longest. Unit: bytes.
 pub const OUTPUT_TOTAL_BYTES_MAX: u64 = 256 << 20;
-/// Above [`OUTPUT_TOTAL_BYTES_MAX`], only connections with more waiting output than this are closed. Unit: bytes.
+/// When [`OUTPUT_TOTAL_BYTES_MAX`] is exceeded, connections with at most this much unsent output stay open. Unit: bytes.
 pub const OUTPUT_CROWDED_BYTES_MAX: usize = 64 << 10;
-/// A client counts as reading if it has taken some of its output within this time. Unit: ms.
+/// When [`OUTPUT_TOTAL_BYTES_MAX`] is exceeded, clients that have read some output within this time stay connected. Unit: ms.
 pub const OUTPUT_READER_MS: u64 = 1_000;
-/// If all clients of a reactor were reading, they are not checked again for this time. Unit: ms.
+/// If a reactor has found no client to disconnect for [`OUTPUT_TOTAL_BYTES_MAX`], it searches again only after this time. Unit: ms.
 pub const OUTPUT_LOOK_MS: u64 = 100;
-/// A connection with waiting output is closed if the client has taken nothing of the current send for this time.
+/// A connection is closed if output is waiting and the client reads nothing for this time.
 pub const OUTPUT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Output in messages of workers that reactors have not taken yet. Above it, the links of push workers are not read. Unit: bytes.
+/// Maximum size of the worker messages in the mailboxes of all reactors. Above it, the links from push workers are not read. Unit: bytes.
 pub const POSTED_BYTES_MAX: u64 = 4 << 20;
 
 /// Output buffers up to this capacity are reused. Unit: bytes.
 pub const POOLED_BUFFER_BYTES_MAX: usize = 16 << 10;
-/// Output buffers kept for reuse by one reactor.
+/// Maximum number of output buffers that one reactor keeps for reuse.
 pub const POOLED_BUFFERS_MAX: usize = 1024;
 
-/// Submission entries of a ring.
+/// Size of the submission queue of an io_uring. Unit: entries.
 pub const RING_ENTRIES: u32 = 4096;
-/// Completion entries of a ring. More completions wait inside the kernel.
+/// Size of the completion queue of an io_uring. If it is full, the kernel buffers further completions. Unit: entries.
 pub const RING_COMPLETIONS: u32 = 16_384;
-/// Receive buffers of a reactor, shared by its connections.
+/// Number of receive buffers of a reactor. All its connections share them.
 pub const RECEIVE_BUFFERS: u16 = 2048;
 /// Size of a receive buffer. Unit: bytes.
 pub const RECEIVE_BUFFER_BYTES: usize = 2048;
 const _: () = assert!(RECEIVE_BUFFERS as usize * RECEIVE_BUFFER_BYTES == 4 << 20, "the pool is 4 MiB");
-/// Memory of a ring: entries of 64 bytes with an index of 4, completions of 16, entries of the buffer ring of 16, and a page for the heads of
-/// each ring.
+/// Memory of one io_uring. A submission entry needs 64 bytes and an index of 4 bytes. A completion entry and an entry of the buffer ring need 16
+/// bytes each. Each of these three rings needs one more page for its header.
 const RING_BYTES: u64 = RING_ENTRIES as u64 * (64 + 4) + RING_COMPLETIONS as u64 * 16 + RECEIVE_BUFFERS as u64 * 16 + (3 << 12);
 const _: () = assert!(RING_BYTES <= RING_LOCKED_BYTES_MAX, "`wksupervisor check` compares the limit with what rings lock");
 
-/// Time for the first bytes of a connection, and for each pause between bytes, before its CONNECT is complete. Source: client.md §8.1.
+/// Until its CONNECT is complete, a connection is closed if the client sends nothing for this time. Source: client.md §8.1.
 pub const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time from the last bytes to the CONNACK, once the CONNECT is complete.
+/// Timeout for the CONNACK once the CONNECT is complete, counted from the last received bytes.
 pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(4);
-/// Time from accept to CONNACK, whatever arrives.
+/// Total timeout from accept to CONNACK. Received bytes do not extend it.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// While no worker is available for the user, the two timeouts above are paused, at most until this time after accept.
-/// Why: `docs/links-and-moves.md` §6.
+/// While no worker is available for the user, the two timeouts above are extended, up to this time after accept. Why: `docs/links-and-moves.md` §6.
 pub const HANDSHAKE_AWAY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for discarding input after a half-close, until the end of the stream. Why: `docs/supervisor.md` §5.
+/// After a half-close, input is read and discarded until the stream ends, but at most for this time. Why: `docs/supervisor.md` §5.
 pub const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause before accepting again after an error that does not end at once (EMFILE, ENFILE, ENOMEM).
+/// Pause before accepting again after an error that is likely to repeat (EMFILE, ENFILE, ENOMEM).
 pub const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Silence after which a WebSocket is sent a PING. Proxies close connections that are silent for 50 s (the usual HAProxy settings) or 60 s
-/// (nginx, load balancers of clouds). The PONG is traffic in the other direction. Must not be longer than one turn of the timing wheel.
+/// A WebSocket client gets a PING after it has sent nothing for this time. Proxies close connections that are idle for 50 s (the usual HAProxy
+/// settings) or 60 s (nginx, cloud load balancers). The PING and its PONG cause traffic in both directions. Must not be longer than one revolution of
+/// the timing wheel.
 pub const PING_AFTER: Duration = Duration::from_secs(30);
 /// Resolution of a reactor's timers.
 pub const TIMER_TICK: Duration = Duration::from_millis(64);
-/// Period of the check whether a full link has room again.
+/// Interval at which the gateway checks whether a full link has room again.
 pub const CONGESTION_CHECK: Duration = Duration::from_millis(5);
 /// When the gateway stops, connected clients have this time to send their CONNECT. The gateway then waits for the answer to it.
 pub const QUIESCE_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// When the gateway stops, a connection without a received byte is closed at this time after accept. The first bytes need one round trip.
+/// When the gateway stops, it closes connections that have sent nothing within this time after accept. The time allows for one round trip.
 pub const QUIESCE_SILENT_TIMEOUT: Duration = Duration::from_millis(500);
-/// When the gateway stops, it closes connections after every SEND is answered and the workers have sent nothing for this time.
+/// When the gateway stops, it closes its connections once every SEND is answered and the workers have sent nothing for this time.
 pub const QUIET_BEFORE_CLOSE: Duration = Duration::from_millis(100);
-/// Longest wait of a drain until the workers have settled the CLOSED items.
+/// Longest time that a drain waits for the workers to acknowledge the reports of closed connections.
 pub const DRAIN_SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time for the reactors to cancel their requests when another program takes over. No client is served meanwhile.
+/// Timeout for the reactors to stop in a *handover*, in which a new gateway program replaces this one in the same process. No client is served during
+/// this time.
 pub const HALT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for TLS handshakes in progress to end before a takeover. Clients whose handshake does not end have to connect again. It is below
-/// [`FIRST_BYTES_TIMEOUT`], because clients that begin a handshake meanwhile wait for this time.
+/// Time that TLS handshakes in progress get to finish before a handover. Clients that need longer must reconnect. New handshakes are delayed during
+/// this time, so it must be shorter than [`FIRST_BYTES_TIMEOUT`].
 pub const HANDSHAKES_DONE_WITHIN: Duration = Duration::from_secs(1);
-/// Time for which a takeover is retried after temporary failures, such as a move of buckets or a busy machine.
+/// A handover is retried for this time after temporary failures, such as buckets that are moving or an overloaded machine.
 pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two attempts of a takeover.
+/// Pause between two attempts of a handover.
 pub const HANDOVER_PAUSE: Duration = Duration::from_millis(100);
-/// Largest amount of data that connections hold, or that is in flight for them, when another program takes over. For a moment, it is in memory
-/// twice: as it is and serialized. Unit: bytes.
+/// Maximum size of the buffered and in-flight data that a handover transfers. For a moment this data is in memory twice: the original and the
+/// serialized copy. Unit: bytes.
 pub const HANDOVER_BYTES_MAX: usize = 64 << 20;
-/// Estimated size of a session in this data. Few sessions need more. Unit: bytes.
+/// Estimated size of a serialized session, for the check of [`HANDOVER_BYTES_MAX`]. Few sessions are larger. Unit: bytes.
 pub const HANDOVER_SESSION_BYTES: usize = 512;
-/// Time within which the kernel frees the locked memory of the previous program's rings.
+/// After a handover, the kernel needs up to this time to free the locked memory of the previous program's io_uring rings.
 pub const RINGS_FREED_WITHIN: Duration = Duration::from_millis(300);
 
-/// Unsettled items on a link to one worker slot. Above it, the gateway passes on no more SENDs.
+/// Maximum number of unacknowledged items on the link to one worker. Above it, the gateway holds SENDs back.
 pub const LINK_ITEMS_MAX: usize = 65_536;
-/// Size of the unsettled items on a link to one worker slot. Unit: bytes.
+/// Maximum size of the unacknowledged items on the link to one worker. Unit: bytes.
 pub const LINK_BYTES_MAX: usize = 64 << 20;
 
-/// Slots that a reactor, and then the hub, examines at a time for a list of connections. Clients must not notice that an operator asks for one.
+/// Batch size for scanning connections when an operator lists them. It is small, so that the scan does not delay clients.
 pub const INSPECT_MAX: usize = 1000;
-/// Spare connections that are kept for a list, because some connections end while the list is made.
+/// Number of extra connections that a scan collects, to replace those that end before the list is complete.
 pub const CONNECTIONS_SPARE: usize = 1000;
-/// Connections in one answer to the api. With any uids, they fit into one gRPC message.
+/// Maximum number of connections in one list. Even with the longest uids, the list fits into one gRPC message.
 pub const CONNECTIONS_MAX: u32 = 10_000;
 
 const _: () =

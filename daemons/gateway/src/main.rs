@@ -11,8 +11,8 @@ use wk_gateway::service;
 struct Cli {
     #[command(flatten)]
     args: wk_lifecycle::Args,
-    /// Called by the gateway in whose place this program is to be executed: reads the configuration on standard input, says whether it could go
-    /// on with the clients, and ends.
+    /// Checks whether this program could take over the clients of a running gateway, and exits. The running gateway calls it before a handover, with
+    /// the configuration on standard input.
     #[arg(long, hide = true)]
     takes_over: bool,
 }

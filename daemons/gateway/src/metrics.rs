@@ -1,13 +1,13 @@
-//! Metrics of the gateway. Names of the original (`app_*`, `system_*`) stay, so that existing dashboards work. New names begin with
-//! `wk_gateway_`. SEND, RECV and RECVACK have `app_*` names at the workers that handle them, so that a sum over the daemons does not count them
-//! twice.
+//! Metrics of the gateway. Metrics of the original server keep their names (`app_*`, `system_*`), so that existing dashboards work. New names begin
+//! with `wk_gateway_`. The `app_*` metrics for SEND, RECV and RECVACK are exported only by the workers, so that a sum over all daemons does not count
+//! these frames twice.
 
 use wk_telemetry::{CounterVec, Histogram, HistogramVec, IntCounter, IntGauge, LATENCY_BUCKETS_S};
 
 use crate::exchange::CloseReason;
 
-/// Steps of a takeover, during which clients wait. `leave`: the old program stops and executes the new one. `read`: the new program reads the
-/// state. `serve`: it begins to serve.
+/// Steps of a handover to a new gateway program. Clients wait during all of them. `leave`: the old program stops and executes the new one. `read`:
+/// the new program reads the state. `serve`: the new program starts to serve clients.
 pub const REEXEC_STEPS: [&str; 3] = ["leave", "read", "serve"];
 
 /// Number of packets, and their bytes.
@@ -37,10 +37,10 @@ macro_rules! metrics {
             $(#[doc = $phelp] pub $packets: Packets,)*
             /// Connections that ended, by reason: see [`CloseReason`].
             pub closed: CounterVec,
-            /// Time from taking a SEND until its SENDACK is in the output, without the time in which the SEND was held back. Each reactor
-            /// gathers its own values and adds them once a round. Unit: s.
+            /// Time from accepting a SEND until its SENDACK is queued for the client. Time in which the SEND was held back is not included. Each
+            /// reactor collects its values locally and adds them once per round. Unit: s.
             pub sendack_seconds: Histogram,
-            /// Time that clients waited for each step of the takeover with which this program began: see [`REEXEC_STEPS`]. Unit: s.
+            /// Duration of each step of the handover that started this program: see [`REEXEC_STEPS`]. Unit: s.
             pub reexec_seconds: HistogramVec,
         }
 
@@ -58,12 +58,12 @@ macro_rules! metrics {
                     ),
                     sendack_seconds: registry.histogram(
                         "wk_gateway_sendack_seconds",
-                        "Time from taking a SEND to its SENDACK in the output, without its wait while it was held back. Unit: s.",
+                        "Time from accepting a SEND until its SENDACK is queued, without the time it was held back. Unit: s.",
                         LATENCY_BUCKETS_S,
                     ),
                     reexec_seconds: registry.histogram_vec(
                         "wk_gateway_reexec_seconds",
-                        "Time that clients waited for each step of the exchange that this program has come by. Unit: s.",
+                        "Time that clients waited for each step of the handover that started this program. Unit: s.",
                         LATENCY_BUCKETS_S,
                         ("step", &REEXEC_STEPS),
                     ),
@@ -81,18 +81,18 @@ metrics! {
         accepted = "wk_gateway_conns_accepted_total", "Connections accepted.";
         tls_sessions = "wk_gateway_tls_sessions_total", "TLS handshakes that succeeded.";
         accept_errors = "wk_gateway_accept_errors_total", "Accepts that failed.";
-        rounds = "wk_gateway_reactor_rounds_total", "Rounds of the reactors: one wait and what followed.";
+        rounds = "wk_gateway_reactor_rounds_total", "Iterations of the event loops of the reactors.";
         sends = "wk_gateway_socket_sends_total", "Writes to sockets: one for each connection and round.";
         buffers_dry = "wk_gateway_receive_buffers_dry_total", "Reads that waited because all buffers of a reactor were in use.";
-        reads_paused = "wk_gateway_reads_paused_total", "Times that a connection was not read on because too much of it waited.";
-        sends_starved = "wk_gateway_sends_starved_total", "SENDs held back for a full link or for want of message ids.";
+        reads_paused = "wk_gateway_reads_paused_total", "Times that reading from a client was paused because of its buffered input.";
+        sends_starved = "wk_gateway_sends_starved_total", "SENDs held back because a link was full or no message ids were left.";
         sends_ignored = "wk_gateway_sends_ignored_total", "SENDs of connections that are being kicked.";
         recvacks_ignored = "wk_gateway_recvacks_ignored_total", "RECVACKs of connections without an unacknowledged RECV: dropped.";
         ws_pings = "wk_gateway_ws_pings_total", "PINGs sent on silent WebSockets.";
         sends_late = "wk_gateway_sends_late_total", "SENDs answered with reason 15 by the gateway because their deadline passed.";
         answers_late = "wk_gateway_answers_late_total", "SENDACKs that came after the gateway had answered, or twice: dropped.";
         output_orphans = "wk_gateway_output_orphans_total", "Answers and messages of workers for connections that are gone: dropped.";
-        poisoned = "wk_gateway_items_poisoned_total", "Items that two workers died of: refused and written to quarantine.";
+        poisoned = "wk_gateway_items_poisoned_total", "Items that crashed two workers: refused and written to quarantine.";
         item_errors = "wk_gateway_item_errors_total", "Answers and messages of workers that could not be read: dropped.";
         id_blocks = "wk_gateway_id_blocks_total", "Renewals of the lease for message ids.";
         id_errors = "wk_gateway_id_errors_total", "Renewals that failed and were repeated.";
@@ -103,7 +103,7 @@ metrics! {
         in_flight = "wk_gateway_sends_in_flight", "SENDs that a worker has and that are not answered yet.";
         ids = "wk_gateway_ids", "Message ids that can still be made before the lease is renewed.";
         output_bytes = "wk_gateway_output_bytes", "Output that waits for all connections. Bound: limits.outboundTotalBytes.";
-        events = "wk_gateway_events", "Events that a reactor handed to its hub at a time, the last time.";
+        events = "wk_gateway_events", "Number of events in the last batch that a reactor passed to its hub.";
         held = "wk_gateway_held", "1 while SENDs are held back because a link to a worker is full.";
     }
     packets {

@@ -3,16 +3,20 @@
 //! When there are several reactors, the main reactor only accepts connections and spreads them round robin over the sub reactors. A single
 //! reactor accepts its own connections, which saves a thread and a transfer.
 //!
-//! Modules: `driver` (requests to the kernel), implemented by [`sys`] (io_uring, the only unsafe code) and `epoll`; `choice` selects one of them
-//! for all reactors. `run` (the loop), `command` (its commands), `slot` (one socket). `conn` with `stream`, `frames`, `json`, `deadlines` (one
-//! connection, no I/O). [`tls`], [`ws`], [`upgrade`], [`timer`], [`buffer`] (no I/O). `room` (limits clients by open files), `handover`
-//! (connections that continue in another program).
+//! Modules:
+//! - `driver` is the interface to the kernel. [`sys`] implements it with io_uring (the only unsafe code), and `epoll` with epoll. `choice` selects
+//!   one of them for all reactors.
+//! - `run` is the loop, `command` carries out commands, and `slot` is the state of one socket.
+//! - `conn`, with `stream`, `frames`, `json` and `deadlines`, is the state machine of one connection. It does no I/O.
+//! - [`tls`], [`ws`], [`upgrade`], [`timer`] and [`buffer`] also do no I/O.
+//! - `room` limits the number of clients by the available file descriptors.
+//! - `handover` passes connections to a new gateway program in the same process.
 //!
 //! Invariants
-//! - A reactor waits only for its driver. Everything that it produces in a round leaves as one batch.
+//! - A reactor blocks only in its driver. All output of one round of its loop is submitted as one batch.
 //! - Reactors share nothing on the message path except the links to the workers.
-//! - A socket is closed only after its last request has completed. An armed multishot receive would hold the socket and swallow the end of the
-//!   stream.
+//! - A socket is closed only after its last request has completed. An active multishot receive would keep the socket open, so the peer would not see
+//!   the end of the stream.
 
 mod accept;
 mod attend;
@@ -66,7 +70,7 @@ use crate::config::Settings;
 use crate::exchange::{Command, EventHandler, Mailbox, Posted, Shared, Transport};
 use crate::metrics::Metrics;
 
-/// Pause before a retry of rings that lacked memory.
+/// Pause before the creation of io_uring rings is retried after a lack of memory.
 const RINGS_PAUSE: Duration = Duration::from_millis(5);
 
 /// Reactors could not be started.
@@ -83,7 +87,7 @@ pub enum StartError {
     Driver(#[from] DriverError),
     /// The configuration requires io_uring, which is not available.
     #[error(
-        "gateway.reactor is io_uring, which is not to be had here ({cause}); or set gateway.reactor: auto, which serves through epoll then"
+        "gateway.reactor is io_uring, but io_uring is not available ({cause}); fix this, or set gateway.reactor: auto to fall back to epoll"
     )]
     Required {
         /// Cause, and how to fix it.
@@ -107,11 +111,11 @@ pub struct Common {
     /// State shared with the hubs.
     pub shared: Arc<Shared>,
     pub metrics: Metrics,
-    /// Hub that each reactor calls with its events.
+    /// Receives the events of all reactors.
     pub hub: Arc<dyn EventHandler>,
     /// Message ids for SENDs.
     pub ids: IdSupply,
-    /// Certificates of the listeners with TLS; `None`: there are none.
+    /// Certificates of the TLS listeners; `None`: there are no TLS listeners.
     pub secure: Option<Secure>,
 }
 
@@ -126,7 +130,7 @@ pub struct Reactors {
     pub main_index: u16,
     /// Checks whether the loops of the reactors still run.
     pub pulse: Pulse,
-    /// How the sockets are served, and why.
+    /// The driver in use, and the reason if it is a fallback.
     pub served: Served,
     threads: Vec<JoinHandle<()>>,
 }
@@ -135,10 +139,11 @@ impl Reactors {
     /// Starts `count` sub reactors (at least one), and a main reactor when there is more than one.
     ///
     /// # Errors
-    /// [`StartError`]; nothing runs then.
+    /// [`StartError`]. No thread is left running.
     pub fn start(count: u16, listeners: Vec<(Transport, TcpListener)>, common: &Common) -> Result<Self, StartError> {
         for (_, listener) in &listeners {
-            // Accepted sockets inherit the first option. The second one is for epoll, where another process may take a connection first.
+            // Accepted sockets inherit `TCP_NODELAY`. With epoll the listener must be non-blocking, because another process may accept a connection
+            // first.
             socket2::SockRef::from(listener).set_tcp_nodelay(true).map_err(StartError::Listener)?;
             listener.set_nonblocking(true).map_err(StartError::Listener)?;
         }
@@ -205,7 +210,7 @@ fn join(threads: impl IntoIterator<Item = JoinHandle<()>>) {
     }
 }
 
-/// Thread with a working driver. It begins when it gets its listeners, which may be none. Dropping the sender ends it.
+/// Reactor thread whose driver is ready. It starts its loop when `go` delivers its listeners (the list may be empty). It exits if `go` is dropped.
 struct Standing {
     check: HealthCheck,
     go: SyncSender<Vec<(Transport, TcpListener)>>,
@@ -255,14 +260,14 @@ fn spawn(
     let handle = std::thread::Builder::new()
         .name(format!("reactor-{index}"))
         .spawn(move || {
-            // Create the driver on the thread that uses it, because a ring has a single issuer.
+            // Create the driver on the thread that uses it, because only one thread may submit to a ring (`IORING_SETUP_SINGLE_ISSUER`).
             let driver = match kind.driver(Options::of(targets.is_empty())) {
                 Ok(driver) => driver,
-                // The starter waits for this message. If the starter is gone, the message is not needed.
+                // Ignore a send error: it means that `spawn` no longer waits for the result.
                 Err(err) => return drop(report.send(Err(err))),
             };
             drop(report.send(Ok(())));
-            // If another thread has failed to start, none begins.
+            // The channel closes if another reactor thread has failed to start. Then this thread exits, too.
             let Ok(listeners) = told.recv() else { return };
             let place = run::Place { index, reactors, mailbox: own.mailbox, event, targets, addresses, ended: own.ended };
             run::Reactor::new(driver, place, listeners, common).run();

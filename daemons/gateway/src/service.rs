@@ -1,18 +1,18 @@
-//! Builds the gateway and owns its start, quiesce and drain.
+//! Builds the gateway, and controls how it starts and stops.
 //!
 //! Start:
-//! 1. Reactors and link socket. Creating the reactors proves that the kernel has what is needed.
-//! 2. Activation.
-//! 3. Links to the workers, and message ids.
-//! 4. Ready.
-//! 5. Admit starts accepting.
+//! 1. Create the reactors, which proves that the kernel has the needed features, and open the socket for workers.
+//! 2. Wait until the supervisor activates this gateway.
+//! 3. Start the links to the workers, and lease message ids.
+//! 4. Report that the gateway is ready.
+//! 5. Start accepting clients when the supervisor sends `Admit`.
 //!
 //! Stop:
-//! 1. Quiesce: no more accepts and SENDs. RECVACK, PING and handshakes continue.
-//! 2. SENDs in flight are answered. Every accepted client has its CONNACK, or had 2 s for its CONNECT.
-//! 3. When the workers have nothing more to send, every connection is half-closed after its last byte, and closed.
-//! 4. CLOSED items are settled while the user workers still run. Until then the gateway counts as busy, so the supervisor waits.
-//! 5. SIGTERM, then exit. A SIGTERM without a quiesce does all of this.
+//! 1. `Quiesce` from the supervisor: stop accepting connections and SENDs. RECVACKs, PINGs and logins are still handled.
+//! 2. Wait until all SENDs in flight are answered, and every accepted client has its CONNACK or has had 2 s to send its CONNECT.
+//! 3. When the workers have nothing more to send, flush and close every connection.
+//! 4. Wait until the user workers have acknowledged the closed connections. The gateway reports itself as busy until then, so the supervisor waits.
+//! 5. Exit on SIGTERM. If SIGTERM comes without a `Quiesce`, it causes all these steps.
 
 use std::mem::take;
 use std::net::TcpListener;
@@ -75,7 +75,7 @@ struct Gateway {
     reactors: Reactors,
     table: TableWatch,
     stop_links: CancellationToken,
-    /// State of the links of the previous program, until the links of this one begin; `None`: there was none.
+    /// Link state from the previous gateway program, kept until the links are started. `None` if this program was not started by a handover.
     left: Mutex<Option<LinksLeft>>,
     /// Links to the workers, once they exist.
     links: OnceLock<Links>,
@@ -88,7 +88,7 @@ struct Gateway {
 /// A listener is missing, a setting is wrong, io_uring is required and not available, or a reactor has failed.
 pub async fn run(context: Context) -> Result<(), Failure> {
     let (execed_us, written) = (monotonic_us(), handover::written(&context)?);
-    // Register the hook first, so that the supervisor gets no answer before this gateway serves.
+    // Register the hook first, so that the supervisor's `Activate` is not answered before this gateway is ready.
     let mut activate = context.on_activate();
     if let Some(state) = &written {
         context.goes_on(state.began_in());
@@ -147,7 +147,7 @@ pub async fn run(context: Context) -> Result<(), Failure> {
     gateway.live(activate).await
 }
 
-/// Reports once how client sockets are served: in the log, and to `wkctl status`.
+/// Reports whether io_uring or epoll is used: in the log, and to `wkctl status`.
 fn tell_served(context: &Context, served: &Served) {
     match &served.instead {
         Some(why) => tracing::warn!(reactor = %served.by, why, "clients are served without io_uring"),
@@ -173,7 +173,7 @@ impl Gateway {
     async fn live(self, mut activate: Hook) -> Result<(), Failure> {
         let goes_on = self.left.lock().is_some();
         if goes_on {
-            // Clients are here already, so answers of workers must find their way back.
+            // After a handover, clients are already connected. Start the links at once, without waiting for the activation.
             self.start_links();
             self.context.ready();
         }
@@ -209,7 +209,7 @@ impl Gateway {
         }
     }
 
-    /// Serves the socket to which workers connect. It is open before the activation, because workers connect as soon as the node table has this
+    /// Serves the socket to which workers connect. It is opened before the activation, because workers connect as soon as the node table lists this
     /// gateway.
     fn serve_links(&self) -> tokio::task::JoinHandle<()> {
         let handler = Arc::new(Downlink { hubs: Arc::clone(&self.hubs) });
@@ -321,7 +321,7 @@ impl Gateway {
         self.drain(&mut state).await
     }
 
-    /// Does the work that belongs to no reactor. Fails when a reactor has failed.
+    /// Does one round of the main thread's work. Fails if a reactor has failed.
     fn round(&self) -> Result<(), Failure> {
         self.hubs.look_after(monotonic_ms());
         match self.hubs.reports().failed.take() {
@@ -332,7 +332,7 @@ impl Gateway {
 
     /// Waits until [`Gateway::round`] may have something to do.
     async fn idle(&self) {
-        // Cancel safe: a wake-up that is not awaited stays stored in the notify.
+        // Cancel safe: `Notify` stores a wake-up that nobody is waiting for.
         tokio::select! {
             () = self.wake.notified() => {}
             () = sleep(CONGESTION_CHECK), if self.hubs.is_holding() => {}
@@ -346,7 +346,7 @@ impl Gateway {
         state.greeting = Some(Instant::now() + QUIESCE_HANDSHAKE_TIMEOUT);
         tracing::info!("quiescing: no new connections, no new sends");
         self.context.component("wk.gateway.accept").not_serving();
-        // The reactor answers after it has counted the last accepted connection.
+        // The reactor reports `AcceptStopped` only after it has counted its last accepted connection, so `greeted` misses none.
         self.hubs.reports().accept_stopped = 0;
         self.reactors.main.post_one(Command::StopAccept);
         for reactor in &self.reactors.subs {
@@ -354,8 +354,8 @@ impl Gateway {
         }
     }
 
-    /// After a quiesce, ends the connections as soon as no worker has anything to send to them. The workers still run at that time, so they are told
-    /// about the ended connections.
+    /// After a quiesce, closes the connections as soon as the workers have nothing more to send. The workers are still running at that time, so they
+    /// learn that the connections have ended.
     fn close_when_quiet(&self, state: &mut Serving) {
         let quiet_ms = u64::try_from(QUIET_BEFORE_CLOSE.as_millis()).unwrap_or(0);
         if state.waits_for_quiet() && greeted(&self.hubs, state.greeting) && self.hubs.is_quiet(monotonic_ms(), quiet_ms) {
@@ -364,7 +364,7 @@ impl Gateway {
         }
     }
 
-    /// Answers work in progress, then ends every connection.
+    /// Waits for the answers to SENDs and logins in flight, then closes every connection.
     async fn drain(&self, state: &mut Serving) -> Result<(), Failure> {
         self.quiesce(state);
         let now = Instant::now();
@@ -393,7 +393,8 @@ impl Gateway {
         }
     }
 
-    /// Like [`Gateway::idle`], but returns after a short time at the latest. A drain also has to watch settlements and the node table.
+    /// Waits like [`Gateway::idle`], but only for a short time. A drain must poll, because acknowledgements from workers and changes of the node
+    /// table cause no wake-up.
     async fn short_idle(&self) {
         tokio::select! {
             () = self.idle() => {}
@@ -415,9 +416,9 @@ impl Gateway {
 /// State of the main loop.
 #[derive(Debug, Default)]
 struct Serving {
-    /// Clients are accepted, or were.
+    /// True once the supervisor has told the gateway to accept clients.
     admitted: bool,
-    /// Set by the quiesce, which ends new connections and SENDs. Until this time, connections that were accepted before may log in.
+    /// Deadline until which accepted clients may still send their CONNECT. Set when the quiesce begins.
     greeting: Option<Instant>,
     /// The reactors were told to end their connections.
     closing: bool,
@@ -430,8 +431,8 @@ impl Serving {
     }
 }
 
-/// True when every accepted client has sent its CONNECT, or had the time for it. Clients that connect later belong to the next gateway. Check
-/// for logins in progress after this call, or one could slip through in between.
+/// True when every accepted client has sent its CONNECT, or when the deadline `until` has passed. Clients that connect later are served by the next
+/// gateway. Call this before checking for logins in progress. In the other order, a CONNECT that arrives between the two checks would be missed.
 fn greeted(hubs: &Hubs, until: Option<Instant>) -> bool {
     let all = hubs.reports().accept_stopped > 0 && hubs.newcomers() == 0;
     all || until.is_some_and(|until| Instant::now() >= until)
@@ -441,8 +442,9 @@ async fn cancelled(context: &Context) {
     context.shutdown_token().cancelled().await;
 }
 
-/// Work in progress. After a quiesce, the gateway counts as busy until its sockets (`open` is their number) are closed and the workers know it.
-/// Workers that are being stopped may accept no more CLOSED items. These do not count as lost work.
+/// Reports the work in progress to the supervisor. `open` is the number of client sockets. After a quiesce, the gateway counts as busy until these
+/// sockets are closed and the workers have acknowledged that. During the final drain only unanswered SENDs and CONNECTs count, because workers that
+/// are stopping may no longer acknowledge anything.
 fn in_flight(hubs: &Hubs, context: &Context, open: u64) -> InFlight {
     let draining = context.drain_deadline().is_some();
     let connections = u64::try_from(hubs.sessions()).unwrap_or(u64::MAX);

@@ -42,23 +42,23 @@ pub struct Session {
     /// Bucket of the uid.
     pub bucket: Bucket,
     pub device_id: Box<str>,
-    /// Device class.
+    /// Kind of device, such as app, web or PC.
     pub device_flag: DeviceFlag,
-    /// Level, set by the login.
+    /// Master or slave device. Set when the login is accepted.
     pub device_level: DeviceLevel,
     /// Negotiated protocol version.
     pub version: Version,
     /// The client uses JSON-RPC.
     pub json: bool,
-    /// JSON-RPC: spelling of keys.
+    /// JSON-RPC: whether keys are sent only in camelCase, or also in snake_case.
     pub dialect: Dialect,
     /// Payloads are encrypted.
     pub encrypted: bool,
     /// AES-128 key; zero without encryption.
     pub aes_key: [u8; 16],
-    /// AES-CBC initial vector.
+    /// AES-CBC initialization vector.
     pub aes_iv: [u8; 16],
-    /// The user has shown a valid token.
+    /// The user has logged in with a valid token.
     pub proven: bool,
     /// Time of the login. Unit: monotonic ms.
     pub since_ms: u64,
@@ -95,7 +95,7 @@ impl Session {
         matches!(self.state, State::Registering { .. } | State::Open)
     }
 
-    /// Keys with which payloads are encrypted; `None`: they are not.
+    /// Returns the keys for encrypting payloads; `None`: this connection uses no payload encryption.
     #[must_use]
     pub fn keys(&self) -> Option<SessionKeys> {
         let encrypted = self.encrypted && !self.json;
@@ -170,7 +170,7 @@ impl Session {
         }
     }
 
-    /// Restores a session whose connection is at `at` now. `None`: the state is invalid.
+    /// Restores a session. `at` is the new location of its connection. `None`: the state is invalid.
     pub fn unpack(session: pb::SessionState, at: At) -> Option<Self> {
         let pb::SessionState {
             conn: _,
@@ -224,10 +224,10 @@ impl Session {
 /// Sessions by connection id.
 pub type Registry = HashMap<ConnId, Session, BuildHasherDefault<NumberHasher>>;
 
-/// Locations of connections that came from another program.
+/// New locations of the connections that were taken over from the previous gateway program.
 pub type Places = HashMap<ConnId, At, BuildHasherDefault<NumberHasher>>;
 
-/// Hasher for connection and message ids: one multiplication. Clients cannot choose these numbers freely.
+/// Fast hasher for connection ids and message ids, with one multiplication. Clients cannot choose these ids, so they cannot provoke collisions.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct NumberHasher(u64);
 
@@ -243,7 +243,7 @@ impl Hasher for NumberHasher {
     }
 
     fn write_u64(&mut self, number: u64) {
-        // The map takes its bucket from the low bits and its tag from the high ones, so both must depend on every bit.
+        // `HashMap` uses the low bits of a hash for the position and the high bits for a tag, so both must depend on every input bit.
         let mixed = (self.0 ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.0 = mixed ^ (mixed >> 32);
     }

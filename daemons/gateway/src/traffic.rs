@@ -1,15 +1,15 @@
-//! Traffic of single connections since their login, for operators.
+//! Traffic counters of each connection since its login, for operators.
 
 use std::net::SocketAddr;
 
 use wk_types::ConnId;
 
-/// One direction of a connection.
+/// Counters for one direction of a connection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Flow {
-    /// SENDs or RECVs.
+    /// Number of SENDs or RECVs.
     pub msgs: u32,
-    /// All frames, or texts of JSON-RPC.
+    /// Number of all binary frames or JSON-RPC messages.
     pub packets: u32,
     /// Bytes of [`Flow::msgs`].
     pub msg_bytes: u64,
@@ -24,7 +24,7 @@ impl Flow {
         self.packet_bytes += len as u64;
     }
 
-    /// Counts a SEND or RECV, also as a packet.
+    /// Counts a SEND or RECV, both as a message and as a packet.
     pub fn message(&mut self, len: usize) {
         self.msgs = self.msgs.saturating_add(1);
         self.msg_bytes += len as u64;
@@ -44,7 +44,7 @@ pub struct Traffic {
 const _: () = assert!(size_of::<Traffic>() <= 48, "every idle connection pays for it");
 
 impl Traffic {
-    /// COMPAT: a login counts as one sent packet (the CONNACK) without bytes.
+    /// Counters right after the login. COMPAT: the CONNACK counts as one sent packet of 0 bytes.
     pub const AFTER_LOGIN: Self = Self {
         received: Flow { msgs: 0, packets: 0, msg_bytes: 0, packet_bytes: 0 },
         sent: Flow { msgs: 0, packets: 1, msg_bytes: 0, packet_bytes: 0 },
@@ -65,11 +65,11 @@ pub struct Seen {
     pub active_ms: u64,
 }
 
-/// Some connections of a reactor. A connection stays in the same part as long as it exists.
+/// One batch of a scan over a reactor's connections. A batch is a fixed range of slots, so no connection appears in two batches.
 #[derive(Debug, Default)]
 pub struct Part {
     /// Connections that are not about to end.
     pub seen: Vec<Seen>,
-    /// First slot of the next part; `None`: this is the last one.
+    /// First slot of the next batch; `None`: this is the last batch.
     pub next: Option<usize>,
 }

@@ -5,24 +5,26 @@ use wk_link::sender::Ticket;
 use wk_link::{Keep, Kind, LinkSet, Word};
 use wk_types::{Bucket, Place};
 
-/// Sends items to the workers, from any thread. Implemented by links, and by tests.
+/// Sends items (messages on a link) to the workers, from any thread. Implemented by [`Links`], and by mocks in tests.
 pub trait Uplink: Send + Sync {
-    /// Sends an item to the user worker that owns the bucket. Returns no ticket while the bucket moves.
+    /// Sends an item to the user worker that owns the bucket. Returns a ticket for [`Uplink::settle_user`], or `None` while the bucket is moving to
+    /// another worker.
     fn user(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64) -> Option<Ticket>;
     /// Sends an item to the push worker that owns the bucket.
     fn push(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64);
-    /// Push worker that gets items of the bucket now. `None`: there is none, it is not known yet, or the bucket moves. UNTIL 0.4: or a worker does
-    /// not know [`Kind::Receipts`].
+    /// Returns the push worker that currently owns the bucket. `None`: there is no owner, it is not known yet, or the bucket is moving. UNTIL 0.4: it
+    /// is also `None` if a push worker does not support [`Kind::Receipts`].
     fn push_owner(&self, bucket: Bucket) -> Option<Place>;
     /// Lets the links send the queued items.
     fn flush(&self);
-    /// Settles an item for a user worker, because its answer has come another way.
+    /// Marks an item for a user worker as done (settled), so that the link does not send it again. Used when its answer has arrived on another link.
     fn settle_user(&self, ticket: Ticket);
-    /// Tells whether decisions of the user worker at `from` about users of this bucket still count.
+    /// Returns whether answers of the user worker at `from` about users of this bucket are still valid. They are not if the bucket has moved to
+    /// another worker.
     fn word(&self, from: Place, bucket: Bucket) -> Word;
     /// True when a link is full. No more SENDs may be sent then.
     fn congested(&self) -> bool;
-    /// Number of unsettled items.
+    /// Number of items that workers have not acknowledged (settled) yet.
     fn unsettled(&self) -> u64;
 }
 

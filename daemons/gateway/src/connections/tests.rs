@@ -13,7 +13,7 @@ use crate::hub::Parts;
 use crate::metrics::Metrics;
 use crate::traffic::{Part, Traffic};
 
-/// A gateway with one reactor and a connection for each of these users. Their ids are the users' numbers.
+/// Creates a gateway with one reactor and a connection for each of these users. Connection ids count from 1, in the order of `uids`.
 fn gateway(uids: &[String]) -> Connections {
     let (shared, metrics) = (Arc::<Shared>::default(), Metrics::new(&wk_telemetry::Metrics::new()));
     let hubs = Hubs::new(&Parts { settings: Arc::default(), shared: Arc::clone(&shared), metrics: metrics.clone() }, 1, || {});
@@ -61,14 +61,14 @@ fn login(at: At, uid: &str) -> Login {
     }
 }
 
-/// Simulated state of a connection: user n has sent n % 3 messages, and sent the last byte at time n.
+/// Simulated state of connection n: it has sent n % 3 messages, and sent its last byte at time n.
 fn seen(conn: u64) -> Seen {
     let mut traffic = Traffic::default();
     traffic.received.msgs = u32::try_from(conn % 3).unwrap();
     Seen { conn: ConnId(conn), peer: SocketAddr::from(([127, 0, 0, 1], 80)), traffic, pending_bytes: 0, active_ms: conn }
 }
 
-/// Acts as a reactor with this number of connections.
+/// Simulates a reactor with `count` connections.
 async fn react(mailbox: Arc<Mailbox<Posted>>, count: usize) {
     let mut posted = Vec::new();
     loop {
@@ -97,7 +97,7 @@ async fn the_first_of_every_order_are_found_among_many() {
         (SortBy::Id, false, [1, 2, 3]),
         (SortBy::Id, true, [2_500, 2_499, 2_498]),
         (SortBy::Idle, true, [2_500, 2_499, 2_498]),
-        // Among equals the older connection comes first, or last.
+        // If values are equal, the older connection comes first. In descending order it comes last.
         (SortBy::InMsgs, false, [3, 6, 9]),
         (SortBy::InMsgs, true, [2_498, 2_495, 2_492]),
         // Sorting by user is never descending.
@@ -128,13 +128,13 @@ async fn those_that_have_gone_meanwhile_leave_room() {
     assert_eq!(rows.iter().map(|row| row.conn).collect::<Vec<_>>(), [2, 4, 5]);
 }
 
-/// CPU time of this thread, without that of other threads.
+/// Returns the CPU time that this thread has used.
 fn worked() -> Duration {
     let stat = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     Duration::from_nanos(stat.split(' ').next().unwrap().parse().unwrap())
 }
 
-/// Measures how long a list keeps the main thread from messages: `cargo test -p wk-gateway --lib connections -- --ignored --nocapture`.
+/// Measures how long a list request blocks the main thread: `cargo test -p wk-gateway --lib connections -- --ignored --nocapture`.
 #[tokio::test]
 #[ignore = "a measurement"]
 async fn messages_beside_a_list() {

@@ -1,4 +1,5 @@
-//! TLS handshakes in progress. A handshake cannot be handed over to another program, so a takeover waits for its end.
+//! Counts TLS handshakes in progress. When a new gateway program takes over the connections, it cannot continue a handshake. So the handover waits
+//! until the handshakes have finished.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,7 +14,7 @@ struct State {
     held: AtomicBool,
 }
 
-/// Handshake in progress, until this is dropped.
+/// Guard that counts as one handshake in progress until it is dropped.
 #[derive(Debug)]
 pub struct Handshake(Handshakes);
 
@@ -21,7 +22,7 @@ impl Handshakes {
     /// Begins a handshake. `None`: new handshakes are held back. Retry after [`super::Command::Resume`].
     #[must_use]
     pub fn begin(&self) -> Option<Handshake> {
-        // Count first. Then either this call sees that handshakes are held, or the caller of `hold` sees this handshake.
+        // Increment before checking `held`. Then either this call sees `held`, or the caller of `hold` sees this handshake in the count.
         self.0.under_way.fetch_add(1, Ordering::SeqCst);
         let handshake = Handshake(self.clone());
         (!self.0.held.load(Ordering::SeqCst)).then_some(handshake)

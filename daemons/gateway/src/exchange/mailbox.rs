@@ -1,4 +1,4 @@
-//! Queue for a thread that sleeps in a system call, not on the queue itself.
+//! Queue whose receiver sleeps in a system call, such as `epoll_wait`. Senders wake it through a callback.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -46,7 +46,7 @@ impl<T> Mailbox<T> {
         self.wake();
     }
 
-    /// Adds items of another type.
+    /// Adds several items, and converts each one to `T`.
     pub fn post_all(&self, items: Vec<impl Into<T>>) {
         if !items.is_empty() {
             self.queue.lock().extend(items.into_iter().map(Into::into));
@@ -60,8 +60,8 @@ impl<T> Mailbox<T> {
         std::mem::swap(&mut *self.queue.lock(), into);
     }
 
-    /// Announces that the receiver is going to sleep. Returns false when it must not, because there are items. Call [`Mailbox::awake`]
-    /// afterwards.
+    /// Announces that the receiver is about to sleep. Returns false if it must not sleep, because the queue has items. Call [`Mailbox::awake`] after
+    /// the sleep.
     pub fn may_sleep(&self) -> bool {
         self.asleep.store(true, Ordering::SeqCst);
         let empty = self.queue.lock().is_empty();

@@ -1,4 +1,4 @@
-//! Messages to clients: CONNACK, kicks, SENDACK and RECV from workers, and answers of the hub itself.
+//! Output for clients: CONNACK, kicks, SENDACK and RECV from workers, and the answers that the hub creates itself.
 
 use bytes::Bytes;
 use wk_link::item::{self, Body as _};
@@ -13,7 +13,7 @@ use crate::exchange::{At, CloseReason, Command, Sent};
 use crate::inflight::Answer;
 use crate::session::{Session, State};
 
-/// Sender and channel of a refused message, for the page of refused messages. Nothing else stores them.
+/// Returns the sender and channel of a refused message. The manager shows them in its list of refused messages, and they are stored nowhere else.
 fn whose(body: &Bytes, reason: Reason) -> Option<Whose> {
     let send = item::Send::decode(body).ok()?;
     Some(Whose {
@@ -27,7 +27,8 @@ fn whose(body: &Bytes, reason: Reason) -> Option<Whose> {
 }
 
 impl Hub {
-    /// Tells whether decisions of the user worker at `from` about this connection still count.
+    /// Returns whether answers of the user worker at `from` about this connection are still valid. They are not if its bucket has moved to another
+    /// worker.
     fn word(&self, from: Place, conn: ConnId) -> Word {
         let bucket = self.sessions.get(&conn).map(|session| session.bucket);
         bucket.zip(self.uplink.as_ref()).map_or(Word::Good, |(bucket, uplink)| uplink.word(from, bucket))
@@ -35,12 +36,14 @@ impl Hub {
 
     pub(super) fn on_connack(&mut self, from: Place, connack: &item::Connack<'_>) {
         let word = self.word(from, connack.conn);
-        // An accepted login counts even if its worker no longer owns the bucket. The CONNECT may be settled, and then no other worker answers it.
+        // Ignore a refusal from a worker that no longer owns the bucket, but keep an accepted login. The CONNECT may already be removed from the
+        // link, and then no other worker would answer it.
         if word == Word::Void && !connack.reason.is_success() {
             return;
         }
         self.answer_login(connack);
-        // Report the session again. The next owner may have got all sessions before this one existed, or may have chosen other keys for it.
+        // If the bucket is moving or has moved, send the session to its new owner. That worker may have got its snapshot before this session existed,
+        // or may have answered the same CONNECT with other keys.
         let session = self.sessions.get(&connack.conn).filter(|session| session.is_authenticated());
         if let Some(session) = session.filter(|_| word != Word::Good) {
             let (bucket, body) = (session.bucket, self.encoder.encode(&session.item()));
@@ -54,7 +57,7 @@ impl Hub {
         let id = id.take();
         if !connack.reason.is_success() {
             session.state = State::Refused;
-            // COMPAT: SDKs for JS do not retry after a refusal. They retry when the connection ends without an answer.
+            // COMPAT: close without an answer, so that the client retries. The JavaScript SDKs do not retry after a refusal.
             if connack.reason == Reason::SYSTEM_ERROR {
                 return self.commands.push(Command::Close(session.at, CloseReason::Refused));
             }
@@ -77,7 +80,7 @@ impl Hub {
         self.tell_push(bucket, Kind::SessionUp, body, connack.conn.0);
     }
 
-    /// Returns the session of a connection that the push worker knows. Writes the CONNACK, if it has waited for that.
+    /// Call this when the push worker is known to have the session. Writes the CONNACK if it is still pending, and returns the session.
     pub(super) fn open(&mut self, conn: ConnId) -> Option<&Session> {
         let session = self.sessions.get_mut(&conn).filter(|session| session.is_authenticated())?;
         if let State::Registering { connack } = &mut session.state {
@@ -130,10 +133,10 @@ impl Hub {
         self.write(at, body.slice_ref(recv.frame));
     }
 
-    /// Writes a frame to each of the connections. The payload of a RECV is encrypted for those that have keys. A push worker sends only to
-    /// connections that it knows.
+    /// Writes a frame to each of the connections. The payload of a RECV is encrypted for each connection that has keys. A frame also shows that the
+    /// push worker has the session, so a pending CONNACK is written first.
     pub(super) fn on_frame(&mut self, frame: &Bytes, conns: &[ConnId]) {
-        // Parsed once, because all clients have the same version.
+        // The frame is parsed only once, because all of these connections use the same protocol version.
         let mut parsed = None;
         for conn in conns {
             let Some(session) = self.open(*conn) else {
@@ -159,13 +162,13 @@ impl Hub {
         }
     }
 
-    /// Writes a RECV or EVENT. The reactor checks whether too much output waits, because it has the connection.
+    /// Writes a RECV or EVENT. The output limits are checked later, by the reactor.
     fn write(&mut self, at: At, frame: Bytes) {
         self.metrics.recv.add(frame.len());
         self.commands.push(Command::Write(at, frame));
     }
 
-    /// Answers a SEND with reason 15 (system error), without an answer of its worker.
+    /// Answers a SEND with reason 15 (system error), without waiting for its worker.
     pub(super) fn answer_self(&mut self, id: MessageId) {
         if let Some(overdue) = self.in_flight.overdue(id) {
             trace::answer(Step::Answered, id, Reason::SYSTEM_ERROR);

@@ -1,5 +1,5 @@
-//! Serializes a hub for the program that replaces this one in the same process. Structs are taken apart field by field, so that a new field does
-//! not compile until it is handed over or left out on purpose.
+//! Serializes a hub for a handover, in which a new gateway program replaces this one in the same process. The code destructures each struct, so a new
+//! field causes a compile error until it is serialized or explicitly ignored.
 
 use std::collections::HashMap;
 
@@ -11,22 +11,22 @@ use crate::exchange::{At, Command};
 use crate::inflight::InFlight;
 use crate::session::{Places, Registry, Session};
 
-/// State that another program in this process has left for a hub.
+/// State of one hub, as read from the previous gateway program.
 #[derive(Debug)]
 pub struct Left {
     sessions: Registry,
     in_flight: InFlight,
     subs: HashMap<u64, (At, bytes::Bytes)>,
     answers: Vec<(At, bytes::Bytes)>,
-    /// Connections that are gone, although their sessions were handed over.
+    /// Connections whose session was handed over, but whose socket was not.
     lost: Vec<At>,
 }
 
 impl Left {
-    /// Reads the state from [`Hub::pack`]. `places` says where each connection is now. `None`: the state is invalid.
+    /// Parses the state that [`Hub::pack`] wrote. `places` has the new location of each connection. `None`: the state is invalid.
     pub fn read(state: pb::HubState, places: &Places) -> Option<Self> {
         let pb::HubState { sessions, sends, subs, last_sub: _, last_item_ms: _, answers } = state;
-        // Answers to a connection that is gone are dropped.
+        // A connection that is gone gets a slot that does not exist, so the reactor drops answers to it.
         let place = |conn| places.get(&conn).copied().unwrap_or(At { conn, slot: u32::MAX, reactor: 0 });
         let sub = |pb::SubState { token, conn, answer }| (token, (place(ConnId(conn)), answer));
         let session = |session: pb::SessionState| {
@@ -52,8 +52,8 @@ impl Left {
 }
 
 impl Hub {
-    /// Serializes everything that the hub knows of clients and their work. Its reactor must have stopped and carried out all commands. State
-    /// that all hubs share is not included.
+    /// Serializes the sessions, and the unanswered SENDs and SUBs. The hub's reactor must have stopped and carried out all commands. State that all
+    /// hubs share is not included.
     pub fn pack(&self) -> pb::HubState {
         let Self {
             settings: _,
@@ -84,7 +84,8 @@ impl Hub {
         }
     }
 
-    /// Continues with the state of another program, before anything else happens. Returns connections whose end must still be reported.
+    /// Installs the state from the previous program. Must be called before the first event. Returns the connections that were lost in the handover:
+    /// the caller must report them as closed.
     pub fn take_over(&mut self, left: Left) -> Vec<At> {
         let Left { sessions, in_flight, subs, answers, lost } = left;
         let authenticated = sessions.values().filter(|session| session.is_authenticated()).count();

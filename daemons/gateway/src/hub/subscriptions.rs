@@ -20,7 +20,7 @@ impl Hub {
         let channels = session.channels.get_or_insert_default();
         let full = subscribes && channels.len() >= SUBSCRIPTIONS_MAX && !channels.contains(sub.channel_id.as_str());
         let refused = match () {
-            // This channel only brings updates of the user's own chats, so every user may subscribe.
+            // Every user may subscribe to this channel, because it carries only edits of messages in the user's own chats.
             () if edits => None,
             () if full => Some(Reason::RATE_LIMIT),
             () if !wk_types::demo::may_reach(&session.uid, &sub.channel_id) => Some(Reason::AUTH_FAIL),
@@ -48,13 +48,13 @@ impl Hub {
         if refused.is_some() {
             return self.commands.push(Command::Suback(at, frame));
         }
-        // Other tokens are connection ids. These begin with the node number, so they are never this small.
+        // This token cannot collide with those of sessions: they are connection ids, which are far larger.
         let token = self.shared.next_sub();
         self.subs.insert(token, (at, frame));
         self.tell_push(bucket, if subscribes { Kind::Subscribe } else { Kind::Unsubscribe }, body, token);
     }
 
-    /// Answers the SUB with this token, because the push worker has received it. Returns false if the token belongs to something else.
+    /// Answers the SUB with this token, after the push worker has received it. Returns false if no SUB has this token.
     pub(super) fn answer_sub(&mut self, token: u64) -> bool {
         let Some((at, frame)) = self.subs.remove(&token) else { return false };
         self.commands.push(Command::Suback(at, frame));

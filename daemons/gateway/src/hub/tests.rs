@@ -18,9 +18,9 @@ struct SentInner {
     user: Vec<(Kind, Bytes, u64)>,
     push: Vec<(Kind, Bytes, u64)>,
     settled: Vec<u64>,
-    /// Whether decisions of user workers still count; `None`: they do.
+    /// Validity of the answers of user workers; `None`: they are valid.
     word: Option<Word>,
-    /// Owner of all users; `None`: push workers are of an earlier release.
+    /// Push worker of all users. `None` simulates push workers of an earlier release.
     owner: Option<Place>,
 }
 
@@ -85,7 +85,7 @@ impl Bench {
         commands.into()
     }
 
-    /// Hands the state of the hub to another program. Tests do this many times, because it must make no difference.
+    /// Serializes the hub and restores it, as in a handover to a new program. Tests do this after most steps, because it must not change any result.
     fn exchange(&mut self) {
         let state = self.hub.pack();
         let Hub { settings, shared, metrics, sessions, .. } = &self.hub;
@@ -180,7 +180,7 @@ fn ack(message_id: i64) -> item::Sendack {
     item::Sendack { message_id, stored_id: message_id + 100, message_seq: 6, reason: Reason::SUCCESS }
 }
 
-/// The one frame in these bytes.
+/// Checks that `bytes` is exactly one frame, and passes the decoded frame to `check`.
 fn decoded(bytes: &Bytes, version: Version, check: impl FnOnce(ServerFrame<'_>)) {
     let (head, total) = frame::split(bytes, 1 << 20).unwrap().unwrap();
     assert_eq!(total, bytes.len());
@@ -281,7 +281,7 @@ fn payloads_are_encrypted_for_binary_clients_with_keys() {
         bench.hub.session(AT.conn).unwrap().keys().unwrap().open_recv(&sealed, &mut plain).unwrap();
         assert_eq!((&plain[..], wk_wire::RecvRef { msg_key: "", payload: b"hello", ..sealed }), (&b"hello"[..], recv));
     }
-    // EVENTs and JSON texts go as they are.
+    // EVENTs and JSON texts are not encrypted.
     for (json, frame) in [(false, &b"\xc0\x00"[..]), (true, br#"{"method":"recv"}"#)] {
         let mut bench = Bench::new();
         bench.open(5, json);
@@ -329,7 +329,7 @@ fn a_sendack_answers_once_and_settles() {
     let mut bench = Bench::new();
     bench.open(6, false);
     bench.send(1, None);
-    // A worker of an earlier release sends more fields, with the same effect.
+    // A worker of an earlier release sends a `LongSendack`, which has the same effect as a `Sendack`.
     let long = item::LongSendack { conn: AT.conn, ack: ack(1), client_msg_no: "no-1" };
     bench.hub.on_item(Place::here(0), Kind::LongSendack, &Encoder::default().encode(&long));
     bench.sendack(1);
@@ -470,7 +470,7 @@ fn who_asks_for_edits_is_told_when_they_come() {
                 assert_eq!((event.kind, event.data), ("message_updates.ready", &br#"{"enabled":true}"#[..]));
             });
         }
-        // Another program and a new push worker get it with the session.
+        // The subscription survives a handover, and is sent to a new push worker together with the session.
         let again = bench.hub.sessions_of(Pool::Push, &|_| true).into_iter().flatten().last().unwrap();
         assert_eq!(item::Subscription::decode(&again.2).unwrap().channel_id, "#message_updates");
     }
@@ -511,7 +511,7 @@ fn answers_that_an_earlier_program_left_are_given_and_what_is_lost_is_told() {
     let lost = bench.hub.take_over(Left::read(state, &[(AT.conn, AT)].into_iter().collect()).unwrap());
     assert_eq!(lost, []);
     assert!(matches!(bench.commands().pop_front(), Some(Command::Suback(AT, frame)) if &frame[..] == b"suback"));
-    // A session without its socket.
+    // A session whose socket was not handed over is reported as lost.
     let lost = bench.hub.take_over(Left::read(bench.hub.pack(), &crate::session::Places::default()).unwrap());
     assert_eq!(lost.iter().map(|at| at.conn).collect::<Vec<_>>(), [AT.conn]);
 }

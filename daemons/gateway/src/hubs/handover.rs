@@ -1,5 +1,5 @@
-//! Serializes all hubs for the program that replaces this one in the same process. That program may have another number of reactors. So the state
-//! names connections, and each part of it goes to the hub that has the connection.
+//! Serializes all hubs for a handover, in which a new gateway program replaces this one in the same process. The new program may have another number
+//! of reactors. So the state is not grouped by hub: each entry has a connection id, and is restored in the hub that gets this connection.
 
 use std::sync::atomic::Ordering;
 
@@ -12,7 +12,7 @@ use crate::hub;
 use crate::reactor::Moved;
 use crate::session::Places;
 
-/// State that another program in this process has left of its hubs.
+/// State of all hubs, as read from the previous gateway program.
 #[derive(Debug)]
 pub struct Left {
     hubs: Vec<hub::Left>,
@@ -21,13 +21,13 @@ pub struct Left {
 }
 
 impl Left {
-    /// Reads the state from [`Hubs::pack`] for this number of reactors. `places` says where each connection is now. `None`: the state is
-    /// invalid.
+    /// Parses the state that [`Hubs::pack`] wrote, and distributes it over `reactors` hubs. `places` has the new location of each connection. `None`:
+    /// the state is invalid.
     #[must_use]
     pub fn read(state: pb::HubState, places: &Places, reactors: usize) -> Option<Self> {
         let pb::HubState { sessions, sends, subs, last_sub, last_item_ms, answers } = state;
         let mut parts = vec![pb::HubState::default(); reactors.max(1)];
-        // State whose connection has ended goes to the first hub.
+        // Entries of connections that have ended go to the first hub.
         let home = |conn: u64| places.get(&ConnId(conn)).map_or(0, |at| usize::from(at.reactor));
         for session in sessions {
             parts.get_mut(home(session.conn))?.sessions.push(session);
@@ -47,7 +47,7 @@ impl Left {
 }
 
 impl Hubs {
-    /// Serializes everything that hubs know of clients and their work. The reactors must have stopped.
+    /// Serializes the sessions, and the unanswered SENDs and SUBs, of all hubs. The reactors must have stopped.
     #[must_use]
     pub fn pack(&self) -> pb::HubState {
         let last_item_ms = self.last_item_ms.load(Ordering::Relaxed);
@@ -62,8 +62,8 @@ impl Hubs {
         all
     }
 
-    /// Continues with the state of another program: hubs first, then reactors with their connections. The links must exist, or the first
-    /// messages of clients would be lost.
+    /// Installs the state from the previous program: first in each hub, then the connections in its reactor. The links must already be attached, or
+    /// the first messages of clients would be lost.
     pub fn take_over(&self, left: Left, clients: Vec<Moved>) {
         debug_assert!(self.uplink.get().is_some(), "the links are attached");
         self.shared.go_on_behind(left.last_sub);

@@ -14,7 +14,7 @@ use crate::reactor::Moved;
 
 const REACTORS: u16 = 3;
 
-/// Simulated workers that only count items, and may be full.
+/// Mock of the links to the workers. It counts items, and can report that a link is full.
 #[derive(Debug, Default)]
 struct Workers {
     pushed: AtomicU32,
@@ -52,7 +52,7 @@ impl Uplink for Workers {
     }
 }
 
-/// Hubs, with the test in the role of their reactors.
+/// Hubs under test. The test simulates their reactors.
 struct Bench {
     hubs: Hubs,
     reactors: Vec<Arc<Mailbox<Posted>>>,
@@ -81,7 +81,7 @@ impl Bench {
         at(reactor, self.reactors.len())
     }
 
-    /// Runs a turn of a reactor, with events of the test and everything that was posted for it.
+    /// Runs one round of a reactor's hub, with these events and the content of the reactor's mailbox.
     fn turn(&self, reactor: u16, mut events: Vec<Event>) -> Vec<Command> {
         let (mut posted, mut commands) = (Vec::new(), Vec::new());
         self.reactors[usize::from(reactor)].take(&mut posted);
@@ -205,7 +205,7 @@ fn an_answer_is_found_when_its_place_was_taken_over() {
     let bench = Bench::new(REACTORS);
     bench.open(1);
     bench.turn(1, vec![send(bench.at(1), 7)]);
-    // Later SENDs, more than the table has places.
+    // Overwrite the finder's entry for SEND 7 with many later SENDs.
     (8..400_000).for_each(|id| bench.hubs.finder.note_send(id, 2));
     assert_eq!(bench.hubs.finder.of_send(7), None);
     bench.say(Kind::Sendack, &sendack(7));
@@ -255,7 +255,7 @@ fn answers_for_a_reactor_that_has_ended_are_taken_all_the_same() {
     bench.open(1);
     bench.turn(1, vec![send(bench.at(1), 7)]);
     bench.turn(1, vec![Event::Closed(bench.at(1), CloseReason::Stopping), Event::Drained(1)]);
-    // The reactor that only accepts.
+    // The reactor with the last index only accepts connections, and has no hub.
     bench.hubs.turn(REACTORS, 10, &mut vec![Event::AcceptStopped(REACTORS), Event::Drained(REACTORS)], &mut Vec::new(), &mut Vec::new());
     bench.say(Kind::Sendack, &sendack(7));
     assert_eq!((bench.hubs.unsettled(), bench.hubs.reports().accept_stopped), (1, 1));

@@ -1,4 +1,4 @@
-//! Accepts connections: listeners of a reactor, the sockets that come from them, and the limit of connections per address.
+//! Accepts connections on the listeners of a reactor, and enforces the limit of connections per address.
 
 use std::collections::HashMap;
 use std::io;
@@ -25,11 +25,11 @@ use crate::limits::ACCEPT_PAUSE;
 pub(super) struct Listener {
     pub(super) transport: Transport,
     pub(super) socket: TcpListener,
-    /// A multishot accept is armed.
+    /// True while a multishot accept request is active.
     pub(super) armed: bool,
 }
 
-/// Number of connections per address, over all reactors. Costs nothing without a limit.
+/// Number of connections per address, over all reactors. If there is no limit, nothing is counted or locked.
 #[derive(Debug)]
 pub struct Addresses {
     max: u32,
@@ -42,7 +42,7 @@ impl Addresses {
         Self { max, open: Mutex::default() }
     }
 
-    /// Counts a connection. Returns false if there are too many; then it is not counted.
+    /// Counts a new connection. Returns false, without counting it, if the address has reached its limit.
     pub fn enter(&self, ip: IpAddr) -> bool {
         if !self.is_bound() {
             return true;
@@ -115,7 +115,7 @@ impl Reactor {
         if self.accepting { self.arm_accepts() } else { self.tell_accept_stopped() }
     }
 
-    /// Passes an accepted socket to the reactor that gets it, if there is room.
+    /// Passes an accepted socket to the next sub reactor, or keeps it if there is none. Closes the socket if too few file descriptors are left.
     fn pass_on(&mut self, socket: OwnedFd, transport: Transport) {
         let room = Room::of(&socket);
         if room != Room::Client {
@@ -134,7 +134,7 @@ impl Reactor {
         }
     }
 
-    /// Arms accepting on every listener where it is not armed. The kernel returns waiting connections at once.
+    /// Starts an accept request on every listener that has none. Connections in the backlog are then accepted at once.
     pub(super) fn arm_accepts(&mut self) -> io::Result<()> {
         for (index, listener) in self.listeners.iter_mut().enumerate().filter(|(_, l)| !l.armed) {
             self.driver.accept(listener.socket.as_fd(), Target::Accept(index).token())?;

@@ -1,4 +1,4 @@
-//! Requests of sockets to the kernel: handles completed ones, and makes new ones at the end of a round.
+//! Socket I/O of a reactor: handles completed receives and sends, and submits new ones at the end of each round of the loop.
 
 use std::io;
 use std::num::NonZeroUsize;
@@ -73,7 +73,7 @@ impl Reactor {
         self.after_work(index);
     }
 
-    /// Continues with handshakes that were put off, before new ones begin.
+    /// Continues the TLS handshakes that were postponed in earlier rounds. They have priority over new handshakes.
     pub(super) fn go_on_with_handshakes(&mut self) {
         self.workspace.handshakes = HANDSHAKES_PER_ROUND;
         for _ in 0..HANDSHAKES_PER_ROUND {
@@ -99,7 +99,7 @@ impl Reactor {
         Ok(())
     }
 
-    /// Adjusts the requests of a slot to what its connection needs.
+    /// Starts or cancels the sends and receives of a slot, as its connection needs. Removes the slot when the connection has ended.
     fn attend(&mut self, index: usize) -> io::Result<()> {
         self.check_output(index);
         self.check_input(index);
@@ -147,11 +147,11 @@ impl Reactor {
         Ok(())
     }
 
-    /// Updates the output budget of the process, and closes the connection if it has too much output.
+    /// Updates the count of unsent output in the process. Closes connections if an output limit is exceeded.
     pub(super) fn check_output(&mut self, index: usize) {
         let Some(slot) = self.slots.get_mut(index) else { return };
         let (settings, budget) = (&self.common.settings, &self.common.shared.output);
-        // A connection that is closed without a flush frees its memory within this round.
+        // If the connection is closed without a flush, its memory is freed in this round, so do not count it.
         let reserved = if slot.ending.is_some_and(|ending| !ending.end.flush) { 0 } else { slot.reserved() };
         if reserved > slot.counted {
             budget.add(reserved - slot.counted);
@@ -170,8 +170,9 @@ impl Reactor {
         }
     }
 
-    /// Closes the connections whose clients have not read for longest, until the output of all connections is within its limit. Clients that read are
-    /// spared up to twice the limit: their output is sent soon, and the clients that do not read may belong to another reactor.
+    /// Closes connections until the total output is within its limit, starting with the client that has not read for longest. Clients that are still
+    /// reading are closed only above twice the limit. Their output will be sent soon, and the clients that cause the problem may belong to another
+    /// reactor.
     fn make_room_for_output(&mut self, index: usize) {
         let (now_ms, max) = (self.workspace.now_ms, self.common.settings.output_total_bytes_max);
         let shared = Arc::clone(&self.common.shared);
@@ -198,7 +199,8 @@ impl Reactor {
         }
     }
 
-    /// Updates the input budget of the process. If too much input waits, closes the connections that have sent nothing for longest.
+    /// Updates the count of buffered input in the process. If it exceeds the limit, closes connections with much buffered input, starting with the
+    /// one that has been idle for longest.
     fn check_input(&mut self, index: usize) {
         let Some(slot) = self.slots.get_mut(index) else { return };
         let (held, budget) = (slot.conn.held_input(), &self.common.shared.input);
@@ -223,7 +225,7 @@ impl Reactor {
         }
     }
 
-    /// Returns open connections, sorted by the time that `since_ms` returns, the earliest first.
+    /// Returns the slots of the open connections for which `since_ms` returns a time, earliest time first.
     fn idle_for_longest(&self, since_ms: impl Fn(&Slot) -> Option<u64>) -> Vec<usize> {
         let open = self.slots.iter().filter(|(_, slot)| slot.ending.is_none());
         let mut idle: Vec<(u64, usize)> = open.filter_map(|(index, slot)| Some((since_ms(slot)?, index))).collect();
@@ -237,7 +239,7 @@ impl Reactor {
         self.check_input(index);
     }
 
-    /// Sends the output. While a send is in flight, more output waits.
+    /// Starts to send the output. If a send is already in flight, the output waits for its completion.
     pub(super) fn start_send(&mut self, index: usize) -> io::Result<()> {
         let Some(slot) = self.slots.get_mut(index).filter(|s| s.wants_send()) else { return Ok(()) };
         if slot.sending.is_some() {
@@ -255,7 +257,8 @@ impl Reactor {
         self.driver.send(slot.socket.as_fd(), index, bytes, 0, Target::Send(key).token())
     }
 
-    /// Starts a timer when output waits behind a send, to find out whether the peer takes nothing. A slot has one such timer at a time.
+    /// Starts a timer that detects a client that has stopped reading. Used when output is queued behind a send in flight. A slot has at most one such
+    /// timer.
     fn watch_send(&mut self, index: usize) {
         let stall_ms = self.common.settings.stall_ms;
         let Some(slot) = self.slots.get_mut(index).filter(|s| s.watch_ms == 0) else { return };
@@ -275,7 +278,7 @@ impl Reactor {
         }
     }
 
-    /// Arms or cancels the receive.
+    /// Starts or cancels the receive request, depending on whether the connection wants more input.
     fn adjust_receive(&mut self, index: usize, key: Key) -> io::Result<()> {
         let Some(slot) = self.slots.get_mut(index).filter(|slot| !slot.eof) else { return Ok(()) };
         let token = Target::Receive(key).token();
@@ -309,7 +312,8 @@ impl Reactor {
     }
 }
 
-/// Handles the end of the client's stream. Waiting output is still sent, within a time limit. After that there is no need to linger.
+/// Handles the end of the client's stream. Pending output is still sent, within a time limit. Then the socket is closed at once, because no more
+/// input can arrive.
 fn end_of_input(slot: &mut Slot) {
     slot.eof = true;
     let unsent = match slot.ending {

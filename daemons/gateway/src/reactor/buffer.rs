@@ -1,4 +1,4 @@
-//! Pool of output buffers. An idle connection has none; a busy one borrows its memory here.
+//! Pool of output buffers. A connection takes a buffer only while it has output, so idle connections use no buffer memory.
 
 use crate::limits::{POOLED_BUFFER_BYTES_MAX, POOLED_BUFFERS_MAX};
 
@@ -9,13 +9,13 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// Returns an empty buffer, with memory if there is a spare one.
+    /// Returns an empty buffer. It is a spare one from the pool if there is any.
     #[must_use]
     pub fn get(&mut self) -> Vec<u8> {
         self.spare.pop().unwrap_or_default()
     }
 
-    /// Takes a buffer back. Large buffers and those above the limit are freed.
+    /// Returns a buffer to the pool. The buffer is freed if it is large or if the pool is full.
     pub fn put(&mut self, mut buffer: Vec<u8>) {
         if buffer.capacity() > 0 && buffer.capacity() <= POOLED_BUFFER_BYTES_MAX && self.spare.len() < POOLED_BUFFERS_MAX {
             buffer.clear();

@@ -1,4 +1,4 @@
-//! Chooses the driver: io_uring where it is available, otherwise epoll, with the reason.
+//! Chooses the driver: io_uring if it is available, otherwise epoll. After a fallback to epoll, it also reports the reason.
 
 use std::fmt;
 use std::fs;
@@ -15,7 +15,7 @@ use super::sys::RingError;
 pub struct Served {
     /// The driver of all reactors.
     pub by: Kind,
-    /// Reason why io_uring is not used although it was requested, and how to fix that.
+    /// Set after a fallback to epoll: why io_uring is not available, and how to fix that.
     pub instead: Option<String>,
 }
 
@@ -50,7 +50,7 @@ pub(super) fn choose<T>(wanted: Reactor, start: impl Fn(Kind) -> Result<T, Start
 /// Checks whether the driver that the configuration requests can be started. Ignores temporary failures.
 ///
 /// # Errors
-/// The error with which a program with this configuration would end.
+/// The error with which the gateway would exit under this configuration.
 pub fn try_out(wanted: Reactor) -> Result<(), StartError> {
     match choose(wanted, |kind| Ok(kind.driver(Options::of(true)).map(drop)?)) {
         Err(err) if err.exit() == Exit::Usage => Err(err),
@@ -59,7 +59,7 @@ pub fn try_out(wanted: Reactor) -> Result<(), StartError> {
 }
 
 impl StartError {
-    /// True when rings lack locked memory. Other programs may be about to free it.
+    /// True when there was not enough locked memory for the io_uring rings. This can be temporary: another program may be about to free some.
     pub(super) fn lacks_memory(&self) -> bool {
         matches!(self, Self::Driver(DriverError::Ring(err)) if err.errno() == Some(libc::ENOMEM))
     }
@@ -82,7 +82,7 @@ impl RingError {
         }
     }
 
-    /// True when the kernel has no such rings, or does not allow them for this process.
+    /// True when the error is permanent: the kernel lacks the needed io_uring features, or forbids io_uring for this process.
     fn is_lasting(&self) -> bool {
         matches!(self.errno(), None | Some(libc::EPERM | libc::EACCES | libc::ENOSYS | libc::EINVAL | libc::EOPNOTSUPP))
     }
@@ -92,7 +92,7 @@ impl RingError {
         let text = match (self.errno(), disabled) {
             (Some(libc::EPERM | libc::EACCES), "2") => "kernel.io_uring_disabled is 2: sysctl -w kernel.io_uring_disabled=0",
             (Some(libc::EPERM | libc::EACCES), "1") => {
-                "kernel.io_uring_disabled is 1: sysctl -w kernel.io_uring_disabled=0, or take the user into the group kernel.io_uring_group"
+                "kernel.io_uring_disabled is 1: sysctl -w kernel.io_uring_disabled=0, or add the user to the group kernel.io_uring_group"
             }
             (Some(libc::EPERM | libc::EACCES), _) => {
                 "a seccomp profile forbids it, as Docker's standard one does: allow io_uring_setup, io_uring_enter and io_uring_register in it"
@@ -116,7 +116,7 @@ mod tests {
         RingError::Setup(io::Error::from_raw_os_error(errno))
     }
 
-    /// Starts while io_uring fails with this error. Returns the drivers that were tried, and the result.
+    /// Runs `choose` with an io_uring setup that fails with `errno` (0: it succeeds). Returns the drivers that were tried, and the result.
     fn start(wanted: Reactor, errno: i32) -> (Vec<Kind>, Result<Served, StartError>) {
         let tried = RefCell::new(Vec::new());
         let result = choose(wanted, |kind| {
@@ -140,7 +140,7 @@ mod tests {
         assert_eq!((tried, served.unwrap().to_string()), (vec![Kind::Epoll], "epoll".to_owned()), "it was asked for");
     }
 
-    /// After a restart, memory of rings that were still being freed is available. The kernel is the same.
+    /// A lack of resources gives the exit code for temporary errors, because a restart can help. A refusal by the kernel is permanent.
     #[test]
     fn io_uring_alone_refuses_with_cause_and_cure() {
         for (errno, exit) in [

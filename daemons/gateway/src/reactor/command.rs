@@ -59,13 +59,13 @@ impl Reactor {
         Ok(())
     }
 
-    /// Slot of a connection, if that still has the same connection.
+    /// Returns the slot of a connection; `None`: the slot is free, or another connection uses it now.
     fn find(&self, at: At) -> Option<usize> {
         let index = at.slot as usize;
         self.slots.get(index).filter(|slot| slot.conn.at.conn == at.conn).map(|_| index)
     }
 
-    /// Reports the connections from a slot on.
+    /// Reports the connections in the next [`INSPECT_MAX`] slots, starting at `from`.
     fn inspect(&self, from: usize) -> Part {
         let (next, end) = (from.saturating_add(INSPECT_MAX), self.slots.capacity());
         let slots = (from..next.min(end)).filter_map(|index| self.slots.get(index)).filter(|slot| slot.ending.is_none());
@@ -94,7 +94,7 @@ impl Reactor {
         }
     }
 
-    /// Writes the CONNACK in a send of its own, because some clients lose frames that arrive in the same read (client.md §8.3).
+    /// Writes the CONNACK in a separate send, because some clients lose frames that arrive in the same read as the CONNACK (client.md §8.3).
     fn on_connack(&mut self, at: At, frame: &Bytes) -> io::Result<()> {
         let Some(index) = self.find(at) else { return Ok(()) };
         let waiting = self.slots.get(index).is_some_and(|s| s.conn.stage == Stage::Waiting);
@@ -117,7 +117,7 @@ impl Reactor {
     fn on_kick(&mut self, at: At, frame: &Bytes, after_ms: u32) {
         let Some(index) = self.find(at) else { return };
         let close_ms = self.workspace.now_ms + u64::from(after_ms);
-        // A client that is being kicked has already been told why.
+        // Send the frame only for the first kick, so that the client gets only one DISCONNECT.
         let worked = self.work(index, |conn, cx| {
             if conn.stage != Stage::Kicked {
                 conn.put(frame, cx);
@@ -137,7 +137,7 @@ impl Reactor {
         for key in std::mem::take(&mut self.workspace.starved) {
             let index = key.slot as usize;
             if let Some(slot) = self.slots.get_mut(index).filter(|s| s.generation == key.generation) {
-                // The connection is off the list now. If it still has to wait, it adds itself again.
+                // The connection was removed from the list of waiting connections. If it still has to wait, it is added again.
                 slot.conn.starved = false;
                 if !self.work(index, Conn::go_on) {
                     self.after_work(index);
@@ -146,8 +146,8 @@ impl Reactor {
         }
     }
 
-    /// Stops accepting connections and SENDs. Accepted clients can still finish their handshake. Otherwise they would get an error before they
-    /// connect again. A client that does not even begin its handshake is closed soon.
+    /// Stops accepting connections and SENDs. Clients that are already accepted may finish their login, so that they see no failed login before they
+    /// reconnect. A client that has sent nothing yet is closed soon.
     fn on_quiesce(&mut self) -> io::Result<()> {
         self.workspace.quiesced = true;
         let settings = &self.common.settings;
@@ -166,7 +166,7 @@ impl Reactor {
 
     fn on_drain(&mut self) -> io::Result<()> {
         self.draining = true;
-        // Nothing was sent to a client that has sent nothing, so there is no output to flush.
+        // A client that has not sent anything has no output to flush.
         let all: Vec<(usize, bool)> = self.slots.iter().map(|(index, slot)| (index, !slot.conn.is_silent())).collect();
         for (index, flush) in all {
             self.end(index, End { reason: CloseReason::Stopping, flush });

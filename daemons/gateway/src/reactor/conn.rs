@@ -1,9 +1,11 @@
-//! One connection as a state machine. Received bytes and answers go in; events and output come out. No socket, no clock.
+//! State machine of one connection. It takes received bytes and answers from workers, and produces events and output. It uses no socket and no clock.
 //!
-//! Its layers are modules of their own: [`super::stream`] (everything before and around the byte stream: PROXY header, upgrade, WebSocket),
-//! [`super::frames`] (binary) and [`super::json`]. This module has what they share: stage, bounds and answers.
+//! The protocol layers have their own modules: [`super::stream`] (PROXY header, TLS, HTTP upgrade, WebSocket), [`super::frames`] (binary protocol)
+//! and [`super::json`] (JSON-RPC). This module has what they share: the stage, the limits and the answers.
 //!
-//! INVARIANT: while a SEND is parked, every later SEND of the connection is parked behind it. Other frames may overtake.
+//! A frame that cannot be processed yet is *parked*: it is buffered as it was received.
+//!
+//! INVARIANT: while a SEND is parked, every later SEND of the connection is parked behind it. Other frames may overtake parked SENDs.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -47,28 +49,28 @@ pub(super) enum Stage {
     Ended,
 }
 
-/// State of a connection in the hub.
+/// Whether the hub knows a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Standing {
-    /// Unknown to the hub: the connection is not logged in, or its end was reported.
+    /// Unknown to the hub: the client has not sent its CONNECT yet, or the end of the connection was already reported.
     New,
-    /// Unknown to the hub, and it will not log in, because there is no room for it.
+    /// Unknown to the hub. Its login will be refused, because the gateway has no free file descriptors for clients.
     NoRoom,
-    /// The hub knows the login, so the end must be reported.
+    /// The hub has the CONNECT, so the end of the connection must be reported to it.
     Known,
 }
 
-/// End of a connection.
+/// Why and how a connection is closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct End {
     pub(super) reason: CloseReason,
-    /// Send the output first, then half-close and linger. Otherwise close at once.
+    /// True: send the pending output, half-close the socket, and wait for the peer to close. False: close at once.
     pub(super) flush: bool,
 }
 
 impl End {
     pub(super) const MALFORMED: Self = Self { reason: CloseReason::Malformed, flush: false };
-    /// Sends the reason to the client, if that is possible.
+    /// TLS error. The output is flushed, so that the client gets the TLS alert, if there is one.
     pub(super) const TLS: Self = Self { reason: CloseReason::Tls, flush: true };
 
     pub(super) const fn after_flush(reason: CloseReason) -> Self {
@@ -80,7 +82,7 @@ impl End {
     }
 }
 
-/// Everything that a connection needs while it works. All of it belongs to the reactor, except `out`.
+/// Context for handling one connection. `out` belongs to the connection; all other fields are borrowed from the reactor.
 pub(super) struct Cx<'a> {
     /// Output of this connection, ready for its socket.
     pub(super) out: &'a mut Vec<u8>,
@@ -90,14 +92,14 @@ pub(super) struct Cx<'a> {
     pub(super) settings: &'a Settings,
     pub(super) shared: &'a Shared,
     pub(super) metrics: &'a Metrics,
-    /// Buffers for a frame that is being written, and for a payload that is being unmasked.
+    /// Scratch buffers: `scratch` for encoding a frame, `unmasked` for a decoded WebSocket payload.
     pub(super) scratch: &'a mut Vec<u8>,
     pub(super) unmasked: &'a mut Vec<u8>,
     /// Buffer for TLS records that are being decrypted.
     pub(super) records: &'a mut Vec<u8>,
     /// Settings of the listeners with TLS.
     pub(super) secure: Option<&'a Secure>,
-    /// Steps of TLS handshakes that are left in this round.
+    /// Number of TLS handshake steps that the reactor may still do in this round.
     pub(super) handshakes: &'a mut u32,
     pub(super) now_ms: u64,
     pub(super) now_us: u64,
@@ -109,7 +111,7 @@ pub(super) struct Cx<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Parked {
     pub(super) bytes: Vec<u8>,
-    /// Start of the first SEND that is still held back.
+    /// Offset in `bytes` of the first SEND that is still held back.
     pub(super) at: usize,
 }
 
@@ -121,44 +123,47 @@ pub(super) struct Conn {
     pub(super) listener: Transport,
     pub(super) json: bool,
     pub(super) standing: Standing,
-    /// Waits for [`crate::exchange::Command::Resume`]. SENDs wait for message ids or a full link, a new TLS session waits during a takeover.
+    /// True while the connection waits for [`crate::exchange::Command::Resume`]. The causes are a lack of message ids, a full link, or a TLS
+    /// handshake that is delayed by a handover to a new gateway program.
     pub(super) starved: bool,
     pub(super) version: Version,
     pub(super) dialect: Dialect,
     pub(super) bucket: Bucket,
     /// Set by the CONNECT.
     pub(super) uid: Box<str>,
-    /// Address of the client, as a proxy in front of this gateway reports it.
+    /// Address of the client. If a trusted proxy reports one, it replaces the address of the socket.
     pub(super) peer: SocketAddr,
-    /// Set from the first encrypted byte on, except while it decrypts records.
+    /// TLS session, once its first record has arrived. Temporarily `None` while records are being decrypted.
     pub(super) tls: Option<Box<Tls>>,
-    /// A step of the TLS handshake was put off to the next round.
+    /// A step of the TLS handshake was postponed to the next round.
     pub(super) put_off: bool,
     /// The upgrade to WebSocket is done.
     pub(super) is_ws: bool,
-    /// Set after the upgrade, except while it decodes.
+    /// WebSocket decoder, once the upgrade is done. Temporarily `None` while it is in use.
     pub(super) ws: Option<Box<ws::Decoder>>,
     /// Set for JSON-RPC over TCP.
     pub(super) splitter: Option<Box<Splitter>>,
-    /// Bytes of an incomplete head, frame or text.
+    /// Received bytes of an incomplete header, frame or JSON text.
     pub(super) input: Vec<u8>,
     pub(super) parked: Option<Box<Parked>>,
     sends_open: u32,
     sends_open_bytes: u32,
-    /// RECVs that are written and not acknowledged, up to [`RECVS_OPEN_MAX`]. Limits the RECVACKs that a client can send to its push worker.
+    /// Number of RECVs that are written and not acknowledged, capped at [`RECVS_OPEN_MAX`]. A RECVACK is passed to the push worker only if this is
+    /// above 0.
     recvs_open: u16,
-    /// Unanswered SUBs and UNSUBs.
+    /// Number of unanswered SUBs and UNSUBs.
     pub(super) subs_open: u16,
     /// Traffic since the login.
     pub(super) traffic: Traffic,
     pub(super) accepted_ms: u64,
-    /// Time when the client last sent something. Answers to PINGs of this gateway do not count. Unit: monotonic ms.
+    /// Time when the client last sent something. PONGs that answer the gateway's PINGs do not count. Unit: monotonic ms.
     pub(super) active_ms: u64,
-    /// Time of the last PING of this gateway; 0: none. Unit: monotonic ms.
+    /// Time when the gateway last sent a WebSocket PING; 0: never. Unit: monotonic ms.
     pub(super) pinged_ms: u64,
-    /// The last PING of this gateway is not answered yet.
+    /// The client has not answered the last WebSocket PING yet.
     pub(super) ping_open: bool,
-    /// Time at which a kicked, lingering or silent connection is closed; 0: there is none. Unit: monotonic ms.
+    /// Deadline for closing the connection; 0: none. Set for a kick, for a connection that is ending, and for a client that has sent nothing when the
+    /// gateway stops. Unit: monotonic ms.
     pub(super) close_ms: u64,
 }
 
@@ -168,7 +173,7 @@ impl Conn {
         let proxy = match settings.proxy {
             ProxyMode::Off => false,
             ProxyMode::Auto => settings.trusts(peer.ip()),
-            // A connection without a header, or with one from an untrusted peer, is closed at its first bytes.
+            // The connection is closed at its first bytes if it has no PROXY header, or if its peer is not trusted.
             ProxyMode::Required => true,
         };
         let mut conn = Self {
@@ -212,7 +217,7 @@ impl Conn {
         self.stage = if self.listener.is_ws() { Stage::Upgrade } else { Stage::Detect };
     }
 
-    /// False while too much unprocessed input of this connection waits. Then the connection is not read.
+    /// False while the connection has too much unprocessed input. The reactor then stops reading from it.
     pub(super) fn wants_read(&self, settings: &Settings) -> bool {
         match self.stage {
             Stage::Waiting => self.parked_bytes() + self.input.len() < PARKED_BEFORE_LOGIN_BYTES_MAX,
@@ -258,7 +263,7 @@ impl Conn {
         Ok(())
     }
 
-    /// Writes a failing CONNACK.
+    /// Writes a CONNACK that refuses the login.
     fn refuse(&mut self, connect: &Connect, id: Option<&Id>, reason: Reason, cx: &mut Cx<'_>) {
         let time_diff = wk_rpc::clock::unix_ms().saturating_sub(connect.client_timestamp);
         let frame = refusal(self.json, self.version, id, reason, time_diff, cx.settings);
@@ -266,7 +271,7 @@ impl Conn {
         self.put(&frame, cx);
     }
 
-    /// Opens the connection after a successful login. Its CONNACK is on its way, so parked frames are handled now.
+    /// Marks the connection as logged in after its CONNACK was written, and handles the frames that were parked during the login.
     pub(super) fn open(&mut self, cx: &mut Cx<'_>) -> Result<(), End> {
         self.stage = Stage::Open;
         self.traffic = Traffic::AFTER_LOGIN;
@@ -277,7 +282,7 @@ impl Conn {
         }
     }
 
-    /// Subtracts an answered SEND from the counts of open SENDs, and continues with parked ones.
+    /// Removes an answered SEND from the counts of unanswered SENDs, then passes on parked SENDs.
     pub(super) fn release(&mut self, cost: u32, cx: &mut Cx<'_>) -> Result<(), End> {
         debug_assert!(self.sends_open > 0, "an answer belongs to an open send");
         self.sends_open = self.sends_open.saturating_sub(1);
@@ -306,12 +311,13 @@ impl Conn {
         Ok(())
     }
 
-    /// Parks a frame or text.
+    /// Parks a binary frame or a JSON text.
     pub(super) fn park(&mut self, raw: &[u8]) {
         self.parked.get_or_insert_default().bytes.extend_from_slice(raw);
     }
 
-    /// True when a SEND of this cost may be passed on now. The limits do not apply to an ended connection, because it gets no answers that free room.
+    /// True when a SEND of `cost` bytes may be passed to a worker now. The limits for unanswered SENDs do not apply to an ended connection: it gets
+    /// no more answers, so its counts would never decrease.
     pub(super) fn may_send(&mut self, cost: usize, cx: &Cx<'_>) -> bool {
         let room = self.sends_open < cx.settings.sends_open_max;
         let bytes = cost.saturating_add(self.sends_open_bytes as usize) <= cx.settings.sends_open_bytes_max as usize;
@@ -356,14 +362,14 @@ impl Conn {
         cx.events.push(Event::Send(SendEvent { bucket: self.bucket, message_id, accepted_ms: cx.now_ms, sent }));
     }
 
-    /// Writes a RECV. One RECVACK may come for it.
+    /// Writes a RECV, and allows one more RECVACK.
     pub(super) fn recv(&mut self, frame: &[u8], cx: &mut Cx<'_>) {
         self.recvs_open = (self.recvs_open + 1).min(RECVS_OPEN_MAX);
         self.traffic.sent.message(frame.len());
         put_framed(cx.out, self.is_ws, self.json, frame);
     }
 
-    /// Handles a RECVACK. RECVACKs beyond the number of written RECVs can only name unknown messages, so they are ignored (client.md §8.7).
+    /// Handles a RECVACK. If the client sends more RECVACKs than it has got RECVs, the extra ones are ignored (client.md §8.7).
     pub(super) fn recvack(&mut self, ack: &Recvack, len: usize, cx: &mut Cx<'_>) {
         let Some(left) = self.recvs_open.checked_sub(1) else { return cx.metrics.recvacks_ignored.inc() };
         self.recvs_open = left;
@@ -372,7 +378,7 @@ impl Conn {
         cx.events.push(Event::Recvack(self.bucket, receipt));
     }
 
-    /// Writes one frame or text. On a WebSocket, it gets a message of its own.
+    /// Writes one binary frame or JSON text. On a WebSocket, each one is sent as a separate message.
     pub(super) fn put(&mut self, frame: &[u8], cx: &mut Cx<'_>) {
         if !frame.is_empty() {
             self.traffic.sent.packet(frame.len());
@@ -380,7 +386,7 @@ impl Conn {
         put_framed(cx.out, self.is_ws, self.json, frame);
     }
 
-    /// Like [`Conn::put`], but `write` writes the frame into the scratch buffer.
+    /// Writes the frame that `write` encodes into the scratch buffer. Otherwise the same as [`Conn::put`].
     pub(super) fn put_with(&mut self, cx: &mut Cx<'_>, write: impl FnOnce(&mut Vec<u8>)) {
         cx.scratch.clear();
         write(cx.scratch);
@@ -393,7 +399,7 @@ impl Conn {
         self.standing == Standing::Known
     }
 
-    /// Frees the buffers that an ended connection does not need. SENDs that were held back are still passed on.
+    /// Marks the connection as ended, and frees its input buffers. Parked SENDs of a logged-in client are kept, and are still passed to the workers.
     pub(super) fn end(&mut self, close_ms: u64) {
         self.parked.take_if(|_| self.stage != Stage::Open);
         self.stage = Stage::Ended;
@@ -403,7 +409,7 @@ impl Conn {
         self.put_off = false;
     }
 
-    /// Sets the time at which a worker wants the connection closed. The earliest of several times counts.
+    /// Marks the connection as kicked, to be closed at `close_ms`. After several kicks, the earliest time applies.
     pub(super) fn kick(&mut self, close_ms: u64, metrics: &Metrics) {
         self.close_ms = if self.stage == Stage::Kicked { close_ms.min(self.close_ms) } else { close_ms };
         self.stage = Stage::Kicked;
@@ -413,7 +419,7 @@ impl Conn {
     }
 }
 
-/// Appends a frame, with its WebSocket head if there is WebSocket.
+/// Appends a frame to `out`. If `ws` is true, a WebSocket header is written before it.
 pub(super) fn put_framed(out: &mut Vec<u8>, ws: bool, json: bool, frame: &[u8]) {
     if frame.is_empty() {
         return;

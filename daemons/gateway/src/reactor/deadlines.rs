@@ -1,4 +1,4 @@
-//! Deadlines of a connection: before its login, in silence, and at its end.
+//! Timeouts of a connection: for the login, for an idle client, and for closing.
 
 use super::conn::{Conn, Cx, End, Stage, Standing};
 use super::ws::{self, Opcode};
@@ -15,7 +15,8 @@ impl Conn {
             && self.splitter.is_none()
     }
 
-    /// Shortens the deadline of a silent client, because the gateway is stopping. Returns the new deadline; `None`: the client has sent something.
+    /// Shortens the deadline of a client that has sent nothing yet, because the gateway is stopping. Returns the new deadline; `None`: the client has
+    /// sent something.
     pub(super) fn hurry(&mut self, settings: &Settings) -> Option<u64> {
         self.is_silent().then(|| {
             self.close_ms = self.accepted_ms + settings.silent_ms;
@@ -37,26 +38,26 @@ impl Conn {
         }
     }
 
-    /// Time of the next PING. The binary protocol and JSON-RPC over TCP have none.
+    /// Time when the next WebSocket PING is due. Connections without WebSocket get no PINGs.
     fn ping_ms(&self, settings: &Settings) -> u64 {
         if self.is_ws { self.active_ms.max(self.pinged_ms) + settings.ping_after_ms } else { u64::MAX }
     }
 
-    /// Handles a timer. Returns the time of the next one.
+    /// Handles an expired timer. Returns the time for the next timer.
     pub(super) fn on_timer(&mut self, reading: bool, cx: &mut Cx<'_>) -> Result<u64, End> {
         let due = self.due_ms(cx.settings);
         if due > cx.now_ms {
             return Ok(due);
         }
         match self.stage {
-            // The gateway has put off its own step of the TLS handshake, so the client is not late.
+            // The gateway itself has postponed the TLS handshake, so the delay is not the client's fault.
             _ if self.put_off => Ok(cx.now_ms + cx.settings.first_bytes_ms),
             Stage::Start | Stage::Upgrade | Stage::Detect if cx.quiesced && self.is_silent() => Err(End::at_once(CloseReason::Stopping)),
             Stage::Start | Stage::Upgrade | Stage::Detect | Stage::Login => {
                 Err(End::at_once(if self.standing == Standing::NoRoom { CloseReason::Full } else { CloseReason::Handshake }))
             }
             Stage::Waiting => {
-                // Once a worker is available again, the login gets the usual time.
+                // Extend the deadline while a needed worker is unavailable. After the worker returns, the login gets the full timeout again.
                 let until = match cx.shared.is_away(self.bucket) {
                     true => cx.now_ms + cx.settings.first_bytes_ms,
                     false => cx.shared.returned_ms() + cx.settings.login_ms,
@@ -75,7 +76,7 @@ impl Conn {
         }
     }
 
-    /// Handles silence of the client: sends a PING, or ends the connection.
+    /// Handles an idle client: sends a PING if one is due, and ends the connection after the idle timeout.
     fn on_silence(&mut self, reading: bool, cx: &mut Cx<'_>) -> Result<u64, End> {
         if self.ping_ms(cx.settings) <= cx.now_ms {
             (self.pinged_ms, self.ping_open) = (cx.now_ms, true);
@@ -83,7 +84,7 @@ impl Conn {
             ws::put_head(cx.out, Opcode::Ping, 0);
         }
         if !reading {
-            // A connection that this gateway does not read is not idle.
+            // While the gateway has paused reading, the client does not count as idle.
             self.active_ms = cx.now_ms;
         } else if self.active_ms + cx.settings.idle_ms <= cx.now_ms {
             return Err(End::at_once(CloseReason::Idle));

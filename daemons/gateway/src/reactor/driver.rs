@@ -1,4 +1,5 @@
-//! Requests of a reactor to the kernel: [`Driver`], which io_uring ([`super::sys`]) and epoll ([`super::epoll`]) implement.
+//! [`Driver`]: the interface through which a reactor does its I/O. It is implemented with io_uring ([`super::sys`]) and with epoll
+//! ([`super::epoll`]).
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -8,21 +9,21 @@ use super::epoll::Epoll;
 use super::sys::{Completion, RingError, Uring};
 use crate::limits::{RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS, RING_COMPLETIONS, RING_ENTRIES};
 
-/// Sizes of a driver.
+/// Sizes of the queues and buffers of a driver.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Options {
-    /// Submission entries of a ring; a power of two.
+    /// Size of io_uring's submission queue; a power of two.
     pub(super) entries: u32,
-    /// Completion entries of a ring; a power of two.
+    /// Size of io_uring's completion queue; a power of two.
     pub(super) completions: u32,
-    /// Receive buffers; a power of two, at most 32,768. 0: there are none, and the driver cannot receive.
+    /// Number of receive buffers; a power of two, at most 32,768. With 0, the driver cannot receive.
     pub(super) buffers: u16,
     /// Size of a receive buffer. Unit: bytes.
     pub(super) buffer_bytes: usize,
 }
 
 impl Options {
-    /// `receives`: the reactor holds connections. Otherwise it only accepts.
+    /// Returns the sizes for a reactor. `receives` is false for a reactor that only accepts connections.
     pub(super) fn of(receives: bool) -> Self {
         let buffers = if receives { RECEIVE_BUFFERS } else { 0 };
         Self { entries: RING_ENTRIES, completions: RING_COMPLETIONS, buffers, buffer_bytes: RECEIVE_BUFFER_BYTES }
@@ -32,9 +33,9 @@ impl Options {
 /// Drivers that can serve sockets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Requests and completions in rings shared with the kernel.
+    /// io_uring: requests and completions pass through rings that are shared with the kernel.
     IoUring,
-    /// A set of descriptors to wait for, with a system call for each accept, receive and send.
+    /// epoll: waits until sockets are ready, then makes a system call for each accept, receive and send.
     Epoll,
 }
 
@@ -68,39 +69,40 @@ pub enum DriverError {
     Epoll(#[source] io::Error),
 }
 
-/// Finds the open descriptor for which the request with this token was made.
+/// Callback that returns the socket of the request with this token; `None`: it is closed.
 pub(super) type Sockets<'a> = dyn Fn(u64) -> Option<BorrowedFd<'a>> + 'a;
 
-/// Makes requests to the kernel. Each has a token, and completes in a later [`Driver::enter`]. A descriptor must stay open until the last
-/// completion of its requests. An error means that the driver itself has failed, not a socket.
+/// Makes I/O requests to the kernel. Each request is identified by a token, and completes in a later [`Driver::enter`]. A descriptor must stay open
+/// until the last completion of its requests. An error from a method means that the driver itself has failed. Errors of sockets are reported in
+/// completions.
 pub(super) trait Driver {
-    /// Accepts connections, until it is cancelled or fails.
+    /// Starts a request that accepts connections until it is cancelled or fails.
     fn accept(&mut self, listener: BorrowedFd<'_>, token: u64) -> io::Result<()>;
 
-    /// Receives into shared buffers, until it is cancelled or fails, or until no buffer is free.
+    /// Starts a request that receives into the shared buffers until it is cancelled or fails, or until no buffer is free.
     fn receive(&mut self, socket: BorrowedFd<'_>, token: u64) -> io::Result<()>;
 
-    /// Sends `bytes[from..]`, or a part of it. After the completion, [`Driver::sent`] returns the bytes of this `slot`.
+    /// Starts to send `bytes[from..]`. The send may be partial. After its completion, [`Driver::sent`] with the same `slot` returns the buffer.
     fn send(&mut self, socket: BorrowedFd<'_>, slot: usize, bytes: Vec<u8>, from: usize, token: u64) -> io::Result<()>;
 
-    /// Returns the bytes of a send that has completed.
+    /// Returns the buffer of a send that has completed.
     fn sent(&mut self, slot: usize) -> Vec<u8>;
 
-    /// Completes once when another thread has written to an event descriptor. There can be one such request at a time.
+    /// Starts a request that completes when another thread writes to this eventfd. Only one such request may be active.
     fn read_event(&mut self, event: BorrowedFd<'_>, token: u64) -> io::Result<()>;
 
     /// Notes that the request of [`Driver::read_event`] has completed.
     fn event_read(&mut self);
 
-    /// Cancels the request `target` on this descriptor. The request still completes. `token` belongs to the cancellation.
+    /// Cancels the request with the token `target`. That request still gets a completion. `token` identifies the cancel request itself.
     fn cancel(&mut self, fd: BorrowedFd<'_>, target: u64, token: u64) -> io::Result<()>;
 
-    /// Submits the requests, waits until something has completed or the time is over, and appends the completions.
+    /// Submits the queued requests, waits for a completion or until `wait` has passed, and appends the completions to `out`.
     fn enter(&mut self, wait: Option<Duration>, sockets: &Sockets<'_>, out: &mut Vec<Completion>) -> io::Result<()>;
 
-    /// The first `len` bytes of a receive buffer that a completion of the last [`Driver::enter`] named.
+    /// Returns the first `len` bytes of a receive buffer. `buffer` must come from a completion of the last [`Driver::enter`].
     fn received(&self, buffer: u16, len: usize) -> &[u8];
 
-    /// Gives a receive buffer back. Nothing reads its bytes any more, because the borrow of [`Driver::received`] has ended.
+    /// Releases a receive buffer for reuse. `&mut self` guarantees that no slice from [`Driver::received`] still exists.
     fn recycle(&mut self, buffer: u16);
 }

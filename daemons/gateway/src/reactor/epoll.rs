@@ -1,7 +1,7 @@
-//! Driver with epoll, for machines that do not allow io_uring. It has the same requests and completions.
+//! Driver that uses epoll, for machines that do not allow io_uring. It emulates the requests and completions of io_uring.
 //!
-//! A socket that is read has one registration and nothing else. Received bytes go into buffers that all sockets share. Output is sent without
-//! waiting. Only a socket that takes no more bytes is registered a second time, in a set of its own, until it takes some again.
+//! A socket that is being read needs only its registration in the main epoll set, because all sockets share the receive buffers. Sends never block.
+//! If the send buffer of a socket is full, the socket is also registered in a second epoll set, until it is writable again.
 
 use std::collections::HashMap;
 use std::io;
@@ -17,32 +17,32 @@ use super::driver::{Driver, Options, Sockets};
 use super::slot::Target;
 use super::sys::Completion;
 
-/// Token of the set of full sockets inside the main set. No [`Target`] has it.
+/// Token under which the set of full sockets is registered in the main set. No [`Target`] uses this value.
 const FULL: u64 = 0;
-/// Events that a reactor without receive buffers takes at a time.
+/// Minimum capacity of the event list. It applies to a reactor without receive buffers.
 const EVENTS_MIN: usize = 64;
-/// Most bytes received from a socket at a time. Unit: bytes.
+/// Maximum size of one read from a socket. Unit: bytes.
 const RECEIVE_BYTES_MAX: usize = 16 << 10;
-/// Connections accepted from a listener at a time.
+/// Maximum number of connections that are accepted from a listener in one round.
 const ACCEPTS_MAX: usize = 64;
 
-/// The epoll sets, and what has completed.
+/// The epoll sets, with the buffers and pending completions.
 pub(super) struct Epoll {
     /// Main set: listeners, sockets that are read, the wake-up descriptor, and `full`.
     ready: OwnedFd,
-    /// Set of the sockets that took nothing of a send.
+    /// Second set: sockets whose send buffer is full.
     full: OwnedFd,
     /// Events of one wait: at most as many as there are receive buffers.
     events: Vec<Event>,
-    /// Receive memory, which the sockets of one wait share: the nth socket uses the nth part.
+    /// Receive memory. After each wait it is divided into equal parts, and the socket of the nth event uses the nth part.
     received: Box<[u8]>,
     /// Size of a part. Unit: bytes.
     part: usize,
-    /// Bytes of sends that [`Driver::sent`] has not returned, by slot.
+    /// Buffers of sends, by slot. They stay here until [`Driver::sent`] returns them.
     sends: HashMap<usize, Vec<u8>>,
     /// Completions that are ready for the next [`Driver::enter`].
     done: Vec<Completion>,
-    /// The wake-up descriptor is registered.
+    /// True once the wake-up descriptor is registered.
     wakes: bool,
 }
 
@@ -56,7 +56,7 @@ impl Epoll {
             ready,
             full,
             events: Vec::with_capacity(buffers.max(EVENTS_MIN)),
-            // The kernel provides zeroed memory only when it is touched.
+            // This costs little: the kernel maps the zeroed pages only when they are first used.
             received: vec![0; buffers * options.buffer_bytes].into_boxed_slice(),
             part: 0,
             sends: HashMap::new(),
@@ -65,7 +65,7 @@ impl Epoll {
         })
     }
 
-    /// Registers a descriptor for the time of its request. If the kernel refuses, only the request fails, not the driver.
+    /// Registers a descriptor in the main set until its request ends. If that fails, the request completes with the error, and the driver continues.
     fn watch(&mut self, fd: BorrowedFd<'_>, token: u64) {
         if let Err(err) = epoll::add(&self.ready, fd, EventData::new_u64(token), EventFlags::IN) {
             self.done.push(end(token, Err(err)));
@@ -83,7 +83,7 @@ impl Epoll {
         }
     }
 
-    /// Receives once. The next wait reports what is left.
+    /// Reads from the socket once. If more data is left, the next wait reports the socket again.
     fn receive_into(&mut self, index: usize, socket: BorrowedFd<'_>, token: u64) -> Option<Completion> {
         let buffer = self.received.get_mut(index * self.part..(index + 1) * self.part)?;
         match rustix::net::recv(socket, buffer, RecvFlags::DONTWAIT) {
@@ -94,14 +94,14 @@ impl Epoll {
         }
     }
 
-    /// Last completion of a request that was registered in `ready`.
+    /// Removes a descriptor from the main set, and returns the final completion of its request.
     fn ended(&self, fd: BorrowedFd<'_>, token: u64, result: Result<usize, Errno>) -> Completion {
         let removed = epoll::delete(&self.ready, fd);
         debug_assert!(removed.is_ok(), "a request that lives is registered");
         end(token, result)
     }
 
-    /// Completes the sends of full sockets that take bytes again, with EAGAIN. The reactor then repeats these sends.
+    /// Finds the full sockets that are writable again, and completes their sends with EAGAIN. The reactor then retries these sends.
     fn writable(&mut self, sockets: &Sockets<'_>, out: &mut Vec<Completion>) -> io::Result<()> {
         look(&self.full, Some(Duration::ZERO), &mut self.events)?;
         for token in self.events.drain(..).map(|event| event.data.u64()) {
@@ -145,7 +145,7 @@ impl Driver for Epoll {
         self.sends.remove(&slot).expect("a send of this slot has completed")
     }
 
-    /// Edge-triggered: each write to the descriptor is an event of its own, so the descriptor does not have to be read.
+    /// The eventfd is registered as edge-triggered. So each write causes an event, and the eventfd never has to be read.
     fn read_event(&mut self, event: BorrowedFd<'_>, token: u64) -> io::Result<()> {
         if !self.wakes {
             epoll::add(&self.ready, event, EventData::new_u64(token), EventFlags::IN | EventFlags::ET)?;
@@ -160,7 +160,7 @@ impl Driver for Epoll {
         let set = if matches!(Target::of(target), Target::Send(_)) { &self.full } else { &self.ready };
         match epoll::delete(set, fd) {
             Ok(()) => self.done.push(end(target, Err(Errno::CANCELED))),
-            // It has completed already, and that completion will be returned.
+            // The request has already completed, and its completion is still delivered.
             Err(Errno::NOENT) => {}
             Err(err) => return Err(err.into()),
         }
@@ -192,7 +192,7 @@ impl Driver for Epoll {
         self.received.get(start..start + len).unwrap_or_default()
     }
 
-    /// Does nothing, because the next wait begins with the first part again.
+    /// Does nothing, because each wait reuses all the receive memory.
     fn recycle(&mut self, _buffer: u16) {}
 }
 
@@ -205,7 +205,7 @@ fn look(set: &OwnedFd, wait: Option<Duration>, events: &mut Vec<Event>) -> io::R
     }
 }
 
-/// Last completion of a request.
+/// Creates the final completion of a request.
 fn end(token: u64, result: Result<usize, Errno>) -> Completion {
     let result = result.map_or_else(|err| -err.raw_os_error(), count);
     Completion { token, result, buffer: None, more: false }
@@ -230,7 +230,7 @@ mod tests {
         Epoll::new(Options { entries: 0, completions: 0, buffers: 4, buffer_bytes: 8 }).unwrap()
     }
 
-    /// Completions that are ready at once: token and result.
+    /// Polls the driver without waiting. Returns the target and result of each completion.
     fn look(driver: &mut Epoll, socket: &UnixStream) -> Vec<(Target, i32)> {
         let mut out = Vec::new();
         driver.enter(Some(Duration::ZERO), &|_| Some(socket.as_fd()), &mut out).unwrap();
@@ -242,7 +242,7 @@ mod tests {
         let (mut driver, (ours, mut theirs)) = (driver(), UnixStream::pair().unwrap());
         let send = Target::Send(KEY);
         let mut sent = 0;
-        // A send completes at once if the socket takes all of it.
+        // Send until the socket is full. Until then, each send completes at once.
         let last = loop {
             driver.send(ours.as_fd(), 0, vec![7; 64 << 10], 0, send.token()).unwrap();
             let [(target, result)] = look(&mut driver, &ours)[..] else { break driver.sends.len() };

@@ -8,7 +8,7 @@ use crate::exchange::CloseReason;
 use crate::limits::CONNECT_BYTES_MAX;
 
 impl Conn {
-    /// Handles all complete frames at the front of `bytes`. Returns their length.
+    /// Handles all complete frames at the front of `bytes`. Returns the number of bytes used.
     pub(super) fn binary_frames(&mut self, bytes: &[u8], cx: &mut Cx<'_>) -> Result<usize, End> {
         debug_assert!(cx.settings.frame_bytes_max <= FRAME_BYTES_MAX, "the decoder's limit holds");
         let mut used = 0;
@@ -57,7 +57,7 @@ impl Conn {
         Ok(())
     }
 
-    /// Passes on the parked SEND at the front of `rest`. Returns its length; 0 if it has to wait.
+    /// Passes the first held-back SEND in `rest` to the hub. Returns its length, or 0 if it still has to wait.
     pub(super) fn unpark_frame(&mut self, rest: &[u8], cx: &mut Cx<'_>) -> Result<usize, End> {
         let split = frame::split(rest, cx.settings.frame_bytes_max).map_err(|_| End::MALFORMED)?;
         let Some((head, total)) = split.filter(|(_, total)| self.may_send(*total, cx)) else { return Ok(0) };

@@ -1,7 +1,8 @@
-//! Hands connections over to another program in this process: the reactors serialize them, and those of the other program continue with them.
+//! Handover of connections to a new gateway program in the same process. The reactors of the old program serialize the connections, and the reactors
+//! of the new program restore them.
 //!
-//! During a handover, a reactor has no requests at the kernel ([`Reactors::stand_still`]). All received bytes are processed; later bytes stay in
-//! the sockets. Then the reactor waits for the end of this program, or for the message that it has to continue.
+//! First each reactor cancels all its requests to the kernel ([`Reactors::stand_still`]). It processes the bytes that it has already received; later
+//! bytes stay in the sockets. Then the reactor blocks until the program is replaced, or until the handover is aborted.
 
 use std::collections::HashMap;
 use std::io;
@@ -21,19 +22,19 @@ use crate::exchange::{At, CloseReason, Command};
 use crate::limits::HANDOVER_BYTES_MAX;
 use crate::session::Places;
 
-/// Longest wait for completions at a time.
+/// Timeout of a single wait for the completions of cancelled requests.
 const LOOK: Duration = Duration::from_millis(10);
 
 /// Request to a reactor to stop, and to serialize its connections.
 #[derive(Debug)]
 pub struct Halt {
-    /// Reports that this reactor has stopped, and how much its connections hold. Unit: bytes.
+    /// The reactor reports here that it has stopped. The value is the size of its buffered input and output. Unit: bytes.
     rests: SyncSender<usize>,
-    /// Gets a message when all reactors have stopped. Before that, no client is disconnected for the handover. If the channel closes, the
-    /// handover has failed.
+    /// Delivers a message when all reactors have stopped. No client is disconnected for the handover before that. If the channel closes, the handover
+    /// was aborted.
     all_rest: Receiver<()>,
     tell: SyncSender<Stood>,
-    /// Closes when the reactor has to continue.
+    /// Closes when the handover is aborted and the reactor must resume.
     go_on: Receiver<()>,
 }
 
@@ -41,26 +42,26 @@ pub struct Halt {
 #[derive(Debug, Default)]
 struct Stood {
     clients: Vec<pb::ClientState>,
-    /// Number of connections that had to end, because they were in the middle of a TLS handshake.
+    /// Number of TLS connections that had to be closed, usually because their handshake was not finished.
     sealed: usize,
     conns_made: u64,
 }
 
-/// All connections of stopped reactors. The reactors continue when this is dropped.
+/// Serialized connections of all reactors. The reactors stay stopped until this value is dropped.
 #[derive(Debug)]
 pub struct Still {
-    /// Connections for the other program. Their sockets stay open when it is executed.
+    /// Connections for the new program. Their sockets stay open across `exec`.
     pub clients: Vec<pb::ClientState>,
-    /// Number of clients in the middle of a TLS handshake. They were told to connect again.
+    /// Number of TLS clients that were disconnected, usually because their handshake was not finished. They must reconnect.
     pub sealed: usize,
-    /// Upper bound for the number of connections that this incarnation of the gateway has had.
+    /// Upper bound for the number of connection ids that this process has created.
     pub conns_made: u64,
     _held: Vec<SyncSender<()>>,
 }
 
 impl Reactors {
-    /// Stops the reactors and serializes all connections. Nothing is accepted meanwhile, because [`Command::StopAccept`] was answered before.
-    /// `None`: it took too long, or the connections hold more than [`HANDOVER_BYTES_MAX`]. Then the reactors continue.
+    /// Stops the reactors and serializes all connections. The caller must first stop accepting, with [`Command::StopAccept`]. Returns `None` after a
+    /// timeout, or if the connections buffer more than [`HANDOVER_BYTES_MAX`]. In that case the reactors resume.
     #[must_use]
     pub fn stand_still(&self, within: Duration) -> Option<Still> {
         let until = Instant::now() + within;
@@ -78,7 +79,7 @@ impl Reactors {
         }
         let held_bytes = resting.iter().map(|(rest, _)| rest.recv_timeout(until.saturating_duration_since(Instant::now())).ok());
         held_bytes.sum::<Option<usize>>().filter(|bytes| *bytes <= HANDOVER_BYTES_MAX)?;
-        // A reactor that has ended is noticed below.
+        // Ignore send errors: if a reactor has ended, `recv_timeout` fails below.
         resting.iter().for_each(|(_, word)| word.send(()).unwrap_or_default());
         let until = Instant::now() + within;
         let mut still = Still { clients: Vec::new(), sealed: 0, conns_made: 0, _held: held };
@@ -92,7 +93,7 @@ impl Reactors {
     }
 }
 
-/// Connections of another program, for the reactors of this one. They have no sockets yet.
+/// Connections from the previous program, grouped by their new reactor. Their sockets are not attached yet.
 #[derive(Debug)]
 pub struct Left {
     reactors: Vec<Vec<Client>>,
@@ -110,7 +111,7 @@ struct Client {
     eof: bool,
 }
 
-/// Connections for one reactor.
+/// Restored connections, with their sockets, for one reactor.
 #[derive(Debug, Default)]
 pub struct Moved {
     slots: Vec<Slot>,
@@ -118,7 +119,7 @@ pub struct Moved {
 }
 
 impl Left {
-    /// Reads the state from [`Reactors::stand_still`], for `reactors` of them. `None`: the state is invalid.
+    /// Parses the state from [`Reactors::stand_still`], and distributes the connections over `reactors` reactors. `None`: the state is invalid.
     #[must_use]
     pub fn read(clients: Vec<pb::ClientState>, conns_made: u64, reactors: usize) -> Option<Self> {
         let mut left: Vec<Vec<Client>> = std::iter::repeat_with(Vec::new).take(reactors.max(1)).collect();
@@ -137,12 +138,12 @@ impl Left {
         self.reactors.iter().flatten().map(|client| (client.conn.at.conn, client.conn.at)).collect()
     }
 
-    /// Descriptor numbers of their sockets.
+    /// Returns the descriptor numbers of all sockets.
     pub fn sockets(&self) -> impl Iterator<Item = i32> {
         self.reactors.iter().flatten().map(|client| client.number)
     }
 
-    /// Adds the sockets, all of which must exist. Returns a part for each reactor, for [`Command::Take`].
+    /// Attaches the sockets. `take` returns the socket for a descriptor number. Returns one value for each reactor, to be sent in [`Command::Take`].
     pub fn with_sockets(self, mut take: impl FnMut(i32) -> Option<OwnedFd>) -> Vec<Moved> {
         let conns_made = self.conns_made;
         let slots =
@@ -167,7 +168,7 @@ impl Client {
             None => None,
         };
         let mut conn = Conn::unpack(state, at)?;
-        // If the TLS session continues, ignore the end: it is only for programs that cannot continue with the session.
+        // For a TLS connection, `ending` is only a fallback for programs that cannot restore its session. Ignore it if the session was restored.
         let ending = if conn.resume(session.as_ref(), &mut output) { None } else { ending };
         Some(Self { number, conn, output, ending, client, eof })
     }
@@ -195,7 +196,7 @@ impl Client {
 }
 
 impl Slot {
-    /// `unsent`: the rest of a cancelled send. It is sent before the other output.
+    /// Serializes the slot. `unsent` is the rest of a cancelled send, which must be sent before the other output.
     fn pack(&self, unsent: &[u8]) -> pb::ClientState {
         let Self {
             socket,
@@ -224,12 +225,12 @@ impl Slot {
         pb::ClientState { socket: socket.as_raw_fd(), output: output.into(), end, client: *client, eof: *eof, tls, ..conn.pack() }
     }
 
-    /// True when the connection still needs work.
+    /// True when the connection must be handed over: it is open, its output must still be flushed, or its end is not yet reported to the hub.
     fn goes_on(&self) -> bool {
         self.ending.is_none_or(|ending| ending.end.flush) || self.conn.is_known()
     }
 
-    /// Sets whether the socket stays open when another program is executed.
+    /// Sets whether the socket stays open across `exec`.
     fn stay_open(&self, stay: bool) {
         // This cannot fail, because the descriptor is open.
         rustix::io::fcntl_setfd(&self.socket, if stay { FdFlags::empty() } else { FdFlags::CLOEXEC }).unwrap_or_default();
@@ -237,7 +238,7 @@ impl Slot {
 }
 
 impl Reactor {
-    /// Stops the reactor for a handover. Continues if the other program does not take over.
+    /// Stops the reactor for a handover. If the handover is aborted, this function returns and the reactor resumes.
     pub(super) fn halt(&mut self, halt: &Halt) -> io::Result<()> {
         self.called_back = Some(HashMap::new());
         self.call_back()?;
@@ -256,15 +257,15 @@ impl Reactor {
         };
         let clients = self.slots.iter().filter(|(_, slot)| slot.goes_on()).map(state).collect();
         let conns_made = (self.next_conn + 1) * u64::from(self.place.reactors.max(1));
-        // If the main thread has given up, there is nothing to wait for.
+        // The send fails if the main thread has aborted the handover. Then resume at once.
         if halt.tell.send(Stood { clients, sealed, conns_made }).is_ok() {
             halt.go_on.recv().unwrap_or_default();
         }
         self.go_on(called_back)
     }
 
-    /// Cancels every request, and waits until the last one has completed. Handles received bytes, and the commands that the hub returns for
-    /// them.
+    /// Cancels all receives and sends, and waits for their completions. Bytes that arrive before then are handled as usual, including the hub's
+    /// commands for them.
     fn call_back(&mut self) -> io::Result<()> {
         for (_, slot) in &mut self.slots {
             let key = Key { slot: slot.conn.at.slot, generation: slot.generation };
@@ -277,7 +278,8 @@ impl Reactor {
             }
         }
         let mut completions = Vec::new();
-        // Look only at slots that still have requests. The kernel may complete only 20 requests at a time, and a stopped slot stays stopped.
+        // Keep a list of the slots to wait for, instead of scanning all slots after each wait: the kernel may complete only 20 requests at a time. A
+        // slot that has stopped starts no new requests, so it can leave the list.
         let mut awaited: Vec<usize> = self.slots.iter().map(|(index, _)| index).collect();
         while let Some(index) = awaited.last() {
             if self.rests(*index) {
@@ -299,13 +301,13 @@ impl Reactor {
         Ok(())
     }
 
-    /// True when a slot has no request at the kernel, or when its send was cancelled.
+    /// True when all requests of a slot have completed. The rest of a cancelled send may be waiting in `called_back`.
     fn rests(&self, index: usize) -> bool {
         let called_back = || self.called_back.as_ref().is_some_and(|all| all.contains_key(&index));
         self.slots.get(index).is_none_or(|slot| slot.receive == Receive::Idle && (slot.sending.is_none() || called_back()))
     }
 
-    /// Continues as before the handover.
+    /// Resumes after an aborted handover: repeats the cancelled sends, and restarts the receives.
     fn go_on(&mut self, called_back: HashMap<usize, Vec<u8>>) -> io::Result<()> {
         for (index, bytes) in called_back {
             let Some(slot) = self.slots.get_mut(index) else { continue };
@@ -323,7 +325,7 @@ impl Reactor {
         Ok(())
     }
 
-    /// Continues with connections of the previous program. This reactor has no others yet.
+    /// Takes over connections from the previous program. This reactor must not have any connections yet.
     pub(super) fn take_over(&mut self, moved: Moved) {
         let reactors = u64::from(self.place.reactors.max(1));
         self.next_conn = self.next_conn.max(moved.conns_made.div_ceil(reactors));

@@ -5,11 +5,11 @@ use std::cell::Cell;
 use wk_rpc::IdSupply;
 use wk_types::MessageId;
 
-/// Creates the message ids for the SENDs of a round.
+/// Creates the message ids for the SENDs of a reactor.
 #[derive(Debug)]
 pub(super) struct Ids {
     supply: IdSupply,
-    /// Created before its SEND is passed on, to be sure that there is an id. An id that is left at the end of a round is not used.
+    /// Id for the next SEND. [`Ids::is_empty`] reserves it, so that the following [`Ids::take`] cannot fail.
     next: Cell<Option<MessageId>>,
 }
 
@@ -18,12 +18,12 @@ impl Ids {
         Self { supply, next: Cell::new(None) }
     }
 
-    /// Begins a round.
+    /// Call at the start of each round of the reactor. Discards a reserved id, because the time in it is outdated.
     pub(super) fn begin(&mut self) {
         self.next = Cell::new(None);
     }
 
-    /// True when SENDs have to wait for ids. [`crate::exchange::Command::Resume`] follows when there are ids again.
+    /// True when no id is available, so SENDs have to wait. [`crate::exchange::Command::Resume`] follows when ids are available again.
     pub(super) fn is_empty(&self) -> bool {
         let next = self.next.get().or_else(|| self.supply.make());
         self.next.set(next);

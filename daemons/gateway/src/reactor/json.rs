@@ -1,4 +1,4 @@
-//! JSON-RPC texts of a client (client.md §14).
+//! Handles the JSON-RPC messages of a client (client.md §14). A *text* is one complete JSON value.
 
 use wk_wire::jsonrpc::{self, ErrorCode, Id, Method, Request, SplitError, results};
 use wk_wire::limits::JSON_BYTES_MAX;
@@ -8,7 +8,7 @@ use super::conn::{Conn, Cx, End, Stage};
 use crate::exchange::CloseReason;
 
 impl Conn {
-    /// Handles the texts of a byte stream. Returns the number of bytes used.
+    /// Handles all complete texts at the front of `bytes`. Returns the number of bytes used.
     pub(super) fn json_stream(&mut self, bytes: &[u8], cx: &mut Cx<'_>) -> Result<usize, End> {
         let mut used = 0;
         loop {
@@ -25,7 +25,7 @@ impl Conn {
         }
     }
 
-    /// Handles parked texts, which are complete and back to back.
+    /// Handles the texts that were held back during the login. `bytes` contains only complete texts.
     pub(super) fn json_texts(&mut self, bytes: &[u8], cx: &mut Cx<'_>) -> Result<(), End> {
         let mut rest = bytes;
         while let Ok(Some(text)) = jsonrpc::split(rest, JSON_BYTES_MAX) {
@@ -35,7 +35,8 @@ impl Conn {
         Ok(())
     }
 
-    /// Ends a stream in which the next text cannot be found, after one error answer. Nothing is sent before the answer to CONNECT (client.md §14.5).
+    /// Ends a connection whose input cannot be split into texts. The client gets an error answer, unless its CONNECT is still waiting for an answer:
+    /// no other output may come before that answer (client.md §14.5).
     pub(super) fn broken_stream(&mut self, error: SplitError, cx: &mut Cx<'_>) -> End {
         if self.stage == Stage::Waiting {
             return End::MALFORMED;
@@ -128,7 +129,7 @@ impl Conn {
         }
     }
 
-    /// Passes on the parked `send` at the front of `rest`. Returns its length; 0 if it has to wait.
+    /// Passes the first held-back `send` in `rest` to the hub. Returns its length, or 0 if it still has to wait.
     pub(super) fn unpark_text(&mut self, rest: &[u8], cx: &mut Cx<'_>) -> Result<usize, End> {
         let Ok(Some(text)) = jsonrpc::split(rest, JSON_BYTES_MAX) else { return Err(End::MALFORMED) };
         let bytes = rest.get(text.start..text.end).unwrap_or_default();
@@ -141,10 +142,10 @@ impl Conn {
         Ok(text.end)
     }
 
-    /// Passes on a `send`. If the client gave no message number, it gets a random one (client.md §11.1).
+    /// Passes a `send` to the hub. If it has no client message number, a random one is generated (client.md §11.1).
     fn json_send(&mut self, mut send: Send, id: Option<Id>, cost: usize, cx: &mut Cx<'_>) {
         if send.client_msg_no.is_empty() {
-            // This fails only if the kernel has no random numbers. Then the SEND goes without a message number.
+            // This fails only if the kernel cannot provide random numbers. Then the message number stays empty.
             send.client_msg_no = crypto::random_msg_no().unwrap_or_default();
         }
         self.send(&send.view(), id, cost, cx);

@@ -1,5 +1,4 @@
-//! Liveness check of the reactors, used when the supervisor checks the health of the gateway. If one reactor hangs, the gateway counts as hanging,
-//! even if all other threads work.
+//! Liveness check of the reactors, which answers the supervisor's health check. If one reactor hangs, the whole gateway fails the check.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,15 +25,14 @@ pub(super) struct HealthCheck {
 pub struct Pulse(pub(super) Vec<HealthCheck>);
 
 impl Pulse {
-    /// Returns when every reactor has answered, or has ended. Never returns while one hangs.
+    /// Returns when every reactor has answered or ended. Does not return while a reactor hangs.
     ///
     /// # Cancel safety
-    /// Later answers are dropped.
+    /// Safe: answers that arrive after the cancellation are ignored.
     pub async fn felt(&self) {
         let asked: Vec<_> = self.0.iter().map(|check| (check, check.ask())).collect();
         for (check, mut answer) in asked {
-            // `is_err` means a timeout: continue to wait, unless the reactor has ended. If the reactor drops the request, `answer` ends with an inner
-            // error, which also ends the wait.
+            // `is_err` means a timeout: keep waiting, unless the reactor has ended. The wait also ends if the reactor drops the request.
             while timeout(END_CHECK, &mut answer).await.is_err() && !check.ended.load(Ordering::Acquire) {}
         }
     }

@@ -1,7 +1,8 @@
-//! TLS records of a session that began in another program, sans I/O. rustls can export the keys of a session, but cannot import them.
+//! TLS record layer, without I/O, for sessions that were handed over from an earlier gateway program. It is needed because rustls can export the keys
+//! of a session, but cannot import them.
 //!
-//! Data and alerts are encrypted and decrypted by the rules of both versions (RFC 8446 §5, RFC 5246 §6.2, RFC 5288, RFC 7905). Handshake messages
-//! are not supported. A client that requests new keys is told to connect again, and so is one whose record cannot be decrypted.
+//! It encrypts and decrypts data and alerts for TLS 1.2 and 1.3 (RFC 8446 §5, RFC 5246 §6.2, RFC 5288, RFC 7905). Handshake messages are not
+//! supported. The connection is closed if the client requests new keys, or if a record cannot be decrypted.
 
 use bytes::Bytes;
 use ring::aead::{self, Aad, Algorithm, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -13,14 +14,14 @@ use crate::exchange::CloseReason;
 
 /// Largest content of a record. Source: RFC 8446 §5.1. Unit: bytes.
 pub(super) const RECORD_BYTES_MAX: usize = 16 << 10;
-/// Most bytes that encryption adds to a record. Source: RFC 5246 §6.2.3. Unit: bytes.
+/// Maximum overhead that encryption adds to a record. Source: RFC 5246 §6.2.3. Unit: bytes.
 const SEALING_BYTES_MAX: usize = 2 << 10;
-/// Type, version and length. Unit: bytes.
+/// Size of a record header: type, version and length. Unit: bytes.
 const HEAD_BYTES: usize = 5;
 const TAG_BYTES: usize = aead::MAX_TAG_LEN;
-/// Part of the nonce that a record carries in TLS 1.2 with AES-GCM. Unit: bytes.
+/// Size of the explicit nonce in each record, for TLS 1.2 with AES-GCM. Unit: bytes.
 const EXPLICIT_BYTES: usize = 8;
-/// Records that one key of AES-GCM may encrypt. Source: RFC 8446 §5.5.
+/// Maximum number of records that one AES-GCM key may encrypt. Source: RFC 8446 §5.5.
 const GCM_RECORDS_MAX: u64 = 1 << 24;
 
 /// Types of records. Source: RFC 8446 §5.1.
@@ -33,7 +34,7 @@ const CLOSE_NOTIFY: [u8; 2] = [1, 0];
 const UNEXPECTED_MESSAGE: [u8; 2] = [2, 10];
 const BAD_RECORD: [u8; 2] = [2, 20];
 
-/// Keys of a session, with the number of records for which they were used.
+/// Keys and record counters of a session, for both directions.
 #[derive(Clone)]
 pub(super) struct Records {
     cipher: pb::TlsCipher,
@@ -46,7 +47,7 @@ pub(super) struct Records {
 struct Keys {
     tls13: bool,
     cipher: LessSafeKey,
-    /// Bytes of the key, for the next program.
+    /// Raw key, kept for the next handover.
     key: Bytes,
     iv: [u8; NONCE_LEN],
     /// Number of records for which the key was used.
@@ -54,7 +55,8 @@ struct Keys {
 }
 
 impl Records {
-    /// Continues with a session of rustls that has nothing left to send. `None`: that is not possible.
+    /// Creates the record layer from the keys that rustls has exported. rustls must have no unsent data. `None`: the session cannot be continued
+    /// here.
     pub(super) fn of(version: ProtocolVersion, secrets: ExtractedSecrets) -> Option<Self> {
         let ExtractedSecrets { tx, rx } = secrets;
         let tls13 = match version {
@@ -62,7 +64,7 @@ impl Records {
             ProtocolVersion::TLSv1_3 => true,
             _ => return None,
         };
-        // The key is new and unused, so rustls still holds the message that announces it.
+        // An unused TLS 1.3 key means that rustls has just changed it, and has not sent the KeyUpdate message yet.
         if tls13 && tx.0 == 0 {
             return None;
         }
@@ -71,14 +73,14 @@ impl Records {
         Self::unpack(&state)
     }
 
-    /// Serializes everything except received bytes that are not decrypted.
+    /// Serializes the keys and counters. The caller adds the received bytes that are not decrypted yet.
     pub(super) fn pack(&self) -> pb::TlsState {
         let Self { cipher, received, sent } = self;
         let (received, sent) = (Some(received.pack()), Some(sent.pack()));
         pb::TlsState { tls13: self.sent.tls13, cipher: (*cipher).into(), received, sent, input: Bytes::new(), closing_bytes: 0 }
     }
 
-    /// Restores a session; `None`: this program does not know its kind.
+    /// Restores a session. `None`: its cipher is unknown to this program, or its keys are invalid.
     pub(super) fn unpack(state: &pb::TlsState) -> Option<Self> {
         let cipher = state.cipher();
         let algorithm = match cipher {
@@ -113,7 +115,7 @@ impl Records {
             used += HEAD_BYTES + len;
             match self.received.open(kind, body) {
                 Some((ALERT, [_, 0])) => return (used, Err(End::after_flush(CloseReason::Peer))),
-                // Padding, or a warning.
+                // Ignore empty records and warning alerts.
                 Some((DATA, []) | (ALERT, [1, _])) => {}
                 Some((DATA, clear)) => {
                     if let Err(end) = take(clear) {
@@ -121,7 +123,7 @@ impl Records {
                     }
                 }
                 Some((ALERT, _)) => return (used, Err(End::TLS)),
-                // The client announces or requests new keys. Only a new session can have them.
+                // The client wants to change keys, which is not supported. Close the session, so that the client reconnects.
                 Some((HANDSHAKE, _)) => break CLOSE_NOTIFY,
                 Some(_) => break UNEXPECTED_MESSAGE,
                 None => break BAD_RECORD,
@@ -136,7 +138,7 @@ impl Records {
         clear.chunks(RECORD_BYTES_MAX).all(|part| self.sent.seal(DATA, part, output).is_some())
     }
 
-    /// Appends the alert that tells the client that nothing more comes.
+    /// Appends a `close_notify` alert to `output`. Returns false when the key has reached its limit.
     pub(super) fn close(&mut self, output: &mut Vec<u8>) -> bool {
         self.sent.seal(ALERT, &CLOSE_NOTIFY, output).is_some()
     }
@@ -170,8 +172,8 @@ impl Keys {
         nonce
     }
 
-    /// Additional authenticated data of a record, with the offset at which it begins. TLS 1.3: the record header. TLS 1.2: the record number and the
-    /// header, with the length of the plaintext.
+    /// Returns a buffer with the additional authenticated data (AAD) of a record, and the offset at which the AAD starts. In TLS 1.3 the AAD is the
+    /// record header. In TLS 1.2 it is the record number and a header that has the length of the plaintext.
     fn covered(&self, kind: u8, len: usize) -> Option<([u8; 13], usize)> {
         let [a, b, c, d, e, f, g, h] = self.records.to_be_bytes();
         let [high, low] = u16::try_from(len).ok()?.to_be_bytes();
@@ -185,7 +187,7 @@ impl Keys {
         }
         let (nonce, explicit) = (self.nonce(), self.explicit());
         let len = explicit + clear.len() + usize::from(self.tls13) + TAG_BYTES;
-        // TLS 1.3 hides the type behind the content.
+        // In TLS 1.3 the header always says "data". The real type follows the content, and is encrypted with it.
         let (outside, covered_len) = if self.tls13 { (DATA, len) } else { (kind, clear.len()) };
         let (covered, from) = self.covered(outside, covered_len)?;
         out.extend_from_slice(&[outside, 3, 3]);
@@ -203,7 +205,7 @@ impl Keys {
         Some(())
     }
 
-    /// Type and content of a record; `None`: it cannot be decrypted.
+    /// Decrypts a record, and returns its type and content. `None`: it cannot be decrypted.
     fn open<'a>(&mut self, kind: u8, body: &'a mut [u8]) -> Option<(u8, &'a [u8])> {
         let (mut nonce, explicit) = (self.nonce(), self.explicit());
         nonce.get_mut(NONCE_LEN - explicit..)?.copy_from_slice(body.get(..explicit)?);
@@ -221,7 +223,7 @@ impl Keys {
     }
 }
 
-/// Keys as rustls exports them.
+/// Converts the keys that rustls has exported to their serialized form.
 fn exported((records, secret): (u64, ConnectionTrafficSecrets)) -> Option<(pb::TlsCipher, pb::TlsKeys)> {
     let (cipher, key, iv) = match secret {
         ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (pb::TlsCipher::Aes128Gcm, key, iv),

@@ -1,7 +1,7 @@
-//! Limits the number of clients by the number of descriptors. Some descriptors are kept free for connections of the node itself.
+//! Limits the number of clients by the available file descriptors. Some descriptors are reserved for the node's internal connections.
 //!
-//! The kernel gives a new socket the lowest free descriptor number, so all lower numbers are in use. This shows how full the process is without a
-//! counter, and a client that leaves makes room by itself.
+//! The kernel gives a new socket the lowest free descriptor number, so all lower numbers are in use. The number of an accepted socket therefore shows
+//! whether the limit is reached, and no counter is needed.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
@@ -10,25 +10,25 @@ use rustix::process::{Resource, getrlimit};
 use wk_telemetry::RateLimited;
 use wk_types::limits::files_for_clients;
 
-/// Possible use of an accepted socket.
+/// Tells what to do with an accepted socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Room {
-    /// A client.
+    /// Serve the client.
     Client,
-    /// Only to answer that the gateway is full.
+    /// Answer that the gateway is full, then close the socket.
     Answer,
-    /// No use: the socket is closed at once.
+    /// Close the socket at once.
     None,
 }
 
 impl Room {
-    /// Reads the limit each time, because it may be raised while the gateway runs.
+    /// Classifies a socket by its descriptor number. The limit of open files is read each time, because it may be raised while the gateway runs.
     pub(super) fn of(socket: &OwnedFd) -> Self {
         let max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         Self::at(u64::try_from(socket.as_raw_fd()).unwrap_or(0), max)
     }
 
-    /// The first half of the reserved descriptors may be used for answers.
+    /// Classifies a descriptor number. The first half of the reserved descriptors may be used to tell clients that the gateway is full.
     fn at(number: u64, max: u64) -> Self {
         let clients = files_for_clients(max);
         match number {

@@ -1,6 +1,7 @@
-//! Loop of a reactor: waits, handles completions, commands and timers, then attends to every socket that was touched.
+//! Event loop of a reactor. Each iteration is a *round*. It waits, handles completions, commands and timers, and then updates the I/O requests of
+//! every socket that was affected.
 //!
-//! A round handles input first and does its I/O at the end, so that all output of a connection leaves in one send.
+//! A round submits its I/O only at the end, so that all output of a connection leaves in one send.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -29,18 +30,18 @@ use crate::limits::HANDSHAKES_PER_ROUND;
 use wk_rpc::clock::{monotonic_ms, monotonic_us};
 use wk_telemetry::LocalHistogram;
 
-/// Key in the timing wheel for accepting again after a pause. No slot has it, because slot numbers stay far below.
+/// Key of the timer that resumes accepting after a pause. It cannot collide with the key of a slot, which is below 2^56.
 pub(super) const ACCEPT_TIMER: u64 = u64::MAX;
 
-/// Identity of a reactor, and its connections to the others.
+/// Index of a reactor, and its channels to the other threads.
 pub(super) struct Place {
     pub(super) index: u16,
-    /// Number of sub reactors. The counter of a connection modulo this number is the index of its reactor.
+    /// Number of reactors that hold connections. The counter in a connection id, modulo this number, is the index of the connection's reactor.
     pub(super) reactors: u16,
     pub(super) mailbox: Arc<Mailbox<Posted>>,
-    /// Written when the mailbox is filled while the reactor sleeps.
+    /// Other threads write to this eventfd to wake the reactor after they have posted to its mailbox.
     pub(super) event: Arc<EventFd>,
-    /// Reactors that get the accepted sockets; empty: this one keeps them.
+    /// Reactors to which accepted sockets are passed. If empty, this reactor keeps the sockets.
     pub(super) targets: Vec<Arc<Mailbox<Posted>>>,
     pub(super) addresses: Arc<Addresses>,
     /// Set when the mailbox is not read any more.
@@ -56,28 +57,28 @@ pub(super) struct Reactor {
     pub(super) accepting: bool,
     /// [`Event::AcceptStopped`] still has to be sent.
     pub(super) stop_accept: bool,
-    /// Request to stop for a handover. It is carried out after the other commands of its batch.
+    /// Pending request to stop for a handover to a new gateway program. It is carried out after the other commands of the round.
     pub(super) halt: Option<Halt>,
-    /// Time when the hub has something to do without a new event. Unit: monotonic ms.
+    /// Time when the hub must be called even if there is no new event. Unit: monotonic ms.
     hub_due_ms: Option<u64>,
     pub(super) draining: bool,
-    /// All clients were reading, so none is closed to make room for output before this time. Unit: monotonic ms.
+    /// Until this time the reactor does not search for slow clients to disconnect, because the last search found none. Unit: monotonic ms.
     pub(super) all_read_until_ms: u64,
     pub(super) next_target: usize,
     pub(super) slots: Slab<Slot>,
     pub(super) generation: u32,
     pub(super) next_conn: u64,
     pub(super) wheel: Wheel,
-    /// Slots to attend to at the end of the round.
+    /// Slots that have changed in this round. Their I/O requests are updated at its end.
     pub(super) touched: Vec<usize>,
     pub(super) workspace: Workspace,
-    /// Times from SEND to SENDACK of this round.
+    /// Latencies from SEND to SENDACK, collected during this round.
     pub(super) answered: LocalHistogram,
-    /// Set while all requests are being cancelled for a handover: the bytes of each cancelled send, by slot.
+    /// Set only while requests are being cancelled for a handover. It collects the buffer of each cancelled send, by slot.
     pub(super) called_back: Option<HashMap<usize, Vec<u8>>>,
 }
 
-/// Working memory of connections. It is separate from the slots, so that both can be borrowed.
+/// Working memory that all connections of a reactor share. It is a separate struct, so that it can be borrowed together with a slot.
 pub(super) struct Workspace {
     pub(super) events: Vec<Event>,
     pub(super) encoder: Encoder,
@@ -86,15 +87,15 @@ pub(super) struct Workspace {
     pub(super) scratch: Vec<u8>,
     pub(super) unmasked: Vec<u8>,
     pub(super) records: Vec<u8>,
-    /// Steps of TLS handshakes that are left in this round.
+    /// Number of TLS handshake steps that the reactor may still do in this round.
     pub(super) handshakes: u32,
-    /// Connections with a step that was put off to the next round.
+    /// Connections whose next TLS handshake step was postponed to a later round.
     pub(super) put_off: VecDeque<Key>,
     /// Connections that wait for [`Command::Resume`]: see [`Conn::starved`].
     pub(super) starved: Vec<Key>,
-    /// Time of this round.
+    /// Start of this round. Unit: monotonic ms.
     pub(super) now_ms: u64,
-    /// Time of this round, for measurements.
+    /// Start of this round, for latency metrics. Unit: monotonic µs.
     pub(super) now_us: u64,
     /// The gateway is stopping: no more SENDs are passed to workers.
     pub(super) quiesced: bool,
@@ -202,7 +203,7 @@ impl Reactor {
         }
     }
 
-    /// Passes events to the hub that came after the commands of a round. The resulting commands are carried out in the next round.
+    /// Passes the events to the hub that occurred after the round's [`Reactor::ask_hub`]. The resulting commands are carried out in the next round.
     pub(super) fn tell_hub(&mut self) {
         if !self.workspace.events.is_empty() {
             let mut commands = Vec::new();
@@ -211,13 +212,13 @@ impl Reactor {
         }
     }
 
-    /// Submits requests and takes completions. Waits for the first completion, at most for `wait`.
+    /// Submits the queued requests and collects completions. Waits at most `wait` for the first completion.
     pub(super) fn look(&mut self, wait: Option<Duration>, completions: &mut Vec<Completion>) -> io::Result<()> {
         let (slots, listeners) = (&self.slots, &self.listeners);
         self.driver.enter(wait, &|token| socket(slots, listeners, token), completions)
     }
 
-    /// Time until a timer or the hub is due; `None`: neither is set.
+    /// Time until the next timer expires or the hub must be called; `None`: no deadline is set.
     fn time_to_timer(&self) -> Option<Duration> {
         self.wheel.next_ms().into_iter().chain(self.hub_due_ms).min().map(|at| Duration::from_millis(at.saturating_sub(monotonic_ms())))
     }
@@ -251,7 +252,7 @@ impl Reactor {
         true
     }
 
-    /// Lists a slot for the end of the round, and begins the end of its connection if that was requested.
+    /// Marks a slot as changed, so that its I/O is updated at the end of the round. Starts to close its connection if that was requested.
     pub(super) fn after_work(&mut self, index: usize) {
         let Some(slot) = self.slots.get_mut(index) else { return };
         if !slot.touched {
@@ -286,8 +287,7 @@ impl Reactor {
         self.tell_end(index);
     }
 
-    /// Reports the end of a connection as soon as the workers have everything that the client had sent before. The socket may stay open for
-    /// seconds.
+    /// Reports the end of a connection to the hub, as soon as all its held-back SENDs are passed on. The socket may stay open for some more seconds.
     fn tell_end(&mut self, index: usize) {
         let Some(slot) = self.slots.get_mut(index).filter(|slot| slot.conn.is_known()) else { return };
         if self.workspace.quiesced {
@@ -333,7 +333,7 @@ impl Reactor {
             next = Some(conn.on_timer(reading, cx)?);
             Ok(())
         });
-        // A second entry is not needed when the due time was only postponed: the existing entry comes no later.
+        // Insert a timer only if no other one is pending, because a pending one fires no later. The timer that watches a stalled send does not count.
         let insert = next.filter(|_| slot.timers == 0 || slot.watch_ms > 0);
         if watched {
             self.on_watch(index);
@@ -354,7 +354,7 @@ impl Reactor {
     }
 }
 
-/// Open socket of the request with this token.
+/// Returns the socket of the request with this token; `None`: it is closed.
 fn socket<'a>(slots: &'a Slab<Slot>, listeners: &'a [Listener], token: u64) -> Option<BorrowedFd<'a>> {
     match Target::of(token) {
         Target::Accept(listener) => listeners.get(listener).map(|l| l.socket.as_fd()),
@@ -412,7 +412,7 @@ pub(super) fn work_on(
     }
 }
 
-/// Begins the end of a connection, or turns a slow end into a quick one. The first reason stays.
+/// Requests that a connection is closed. If it is already closing, the first reason is kept, but `end` can cancel the flush.
 pub(super) fn set_end(slot: &mut Slot, end: End) {
     match &mut slot.ending {
         Some(ending) => ending.end.flush &= end.flush,

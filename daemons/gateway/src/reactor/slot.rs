@@ -10,11 +10,11 @@ use super::conn::{Conn, End};
 /// State of the multishot receive of a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Receive {
-    /// There is none.
+    /// No receive request is active.
     Idle,
-    /// In flight.
+    /// A receive request is active.
     Armed,
-    /// Cancelled, but its last completion is outstanding.
+    /// The request was cancelled, but its final completion has not arrived yet.
     Cancelled,
 }
 
@@ -22,7 +22,7 @@ pub(super) enum Receive {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Ending {
     pub(super) end: End,
-    /// The output is half-closed. Input is discarded until the peer closes, too.
+    /// The socket is shut down for writing. Input is discarded until the peer also closes.
     pub(super) half_closed: bool,
     /// All requests in flight were cancelled.
     pub(super) cancelled: bool,
@@ -45,15 +45,15 @@ pub(super) struct Slot {
     pub(super) client: bool,
     /// The peer has sent its last byte: nothing is received any more.
     pub(super) eof: bool,
-    /// The slot is in the list for the end of the round.
+    /// The slot is in the reactor's list of slots to update at the end of the round.
     pub(super) touched: bool,
-    /// Number of its entries in the timing wheel.
+    /// Number of timers that this slot has in the timing wheel.
     pub(super) timers: u16,
-    /// Due time of the timer that watches a send with output behind it; 0: there is none. Unit: monotonic ms.
+    /// Expiry time of the timer that detects a stalled send; 0: there is no such timer. Unit: monotonic ms.
     pub(super) watch_ms: u64,
-    /// Memory of its output that is counted in the budget of the process. Unit: bytes.
+    /// Output memory that this slot has currently added to the total of the process. Unit: bytes.
     pub(super) counted: usize,
-    /// Memory of its input that is counted in the budget of the process. Unit: bytes.
+    /// Input memory that this slot has currently added to the total of the process. Unit: bytes.
     pub(super) counted_input: u32,
     /// Address for the limit of connections per address.
     pub(super) address: IpAddr,
@@ -64,9 +64,9 @@ pub(super) struct Slot {
 pub(super) struct Sending {
     pub(super) len: usize,
     pub(super) from: usize,
-    /// Memory that is held until everything is sent. Unit: bytes.
+    /// Capacity of the buffer, which stays allocated until everything is sent. Unit: bytes.
     pub(super) reserved: NonZeroUsize,
-    /// Time when the peer last took a part of it. Unit: monotonic ms.
+    /// Time when the send started or last made progress. Unit: monotonic ms.
     pub(super) since_ms: u64,
 }
 
@@ -87,7 +87,7 @@ impl Sending {
         match usize::try_from(result) {
             Ok(sent) if self.from + sent >= self.len => AfterSend::Done,
             Ok(sent) => AfterSend::Rest(Self { from: self.from + sent, since_ms: now_ms, ..self }),
-            // Nothing was sent, but nothing is wrong. Send the same bytes again, or the stream would have a gap.
+            // A temporary error: nothing was sent. Retry the same bytes, or the stream would have a gap.
             Err(_) if matches!(-result, libc::EINTR | libc::EAGAIN | libc::ECANCELED) => AfterSend::Rest(self),
             Err(_) => AfterSend::Failed,
         }
@@ -100,7 +100,7 @@ impl Slot {
         self.out.len() + self.sending.map_or(0, |s| s.len - s.from) + self.conn.tls.as_ref().map_or(0, |tls| tls.waiting().len())
     }
 
-    /// Memory for its output. Unit: bytes.
+    /// Memory that is allocated for the output. Unit: bytes.
     pub(super) fn reserved(&self) -> usize {
         self.out.capacity() + self.sending.map_or(0, |s| s.reserved.get()) + self.conn.tls.as_ref().map_or(0, |tls| tls.waiting().len())
     }
@@ -122,19 +122,19 @@ impl Slot {
         sealed
     }
 
-    /// Time at which the peer has taken nothing of the current send for too long; `None`: no output waits behind it, or the connection is ending.
+    /// Time at which the current send counts as stalled. `None`: no further output is queued behind a send, or the connection is ending.
     pub(super) fn stalled_ms(&self, stall_ms: u64) -> Option<u64> {
         let sending = self.sending.filter(|_| !self.out.is_empty() && self.ending.is_none())?;
         Some(sending.since_ms + stall_ms)
     }
 
-    /// True when the socket may be closed: no request is in flight, and the workers have everything that the client had sent.
+    /// True when the socket may be closed: no request is in flight, and the hub needs no more events from this connection.
     pub(super) fn is_quiet(&self) -> bool {
         self.receive == Receive::Idle && self.sending.is_none() && !self.conn.is_known()
     }
 }
 
-/// Request that a token names.
+/// The I/O request that a token identifies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Target {
     /// Accept of a listener.
@@ -143,7 +143,7 @@ pub(super) enum Target {
     Receive(Key),
     /// Send of a slot.
     Send(Key),
-    /// The wake-up read.
+    /// Read of the eventfd that wakes the reactor.
     Wake,
     /// A cancellation. Its own completion has no effect.
     Cancel,
@@ -157,7 +157,7 @@ pub(super) struct Key {
     pub(super) generation: u32,
 }
 
-/// Bits of a generation that are compared.
+/// Only these low bits of a generation are stored and compared.
 pub(super) const GENERATION_MASK: u32 = 0xff_ffff;
 
 impl Key {
@@ -186,7 +186,7 @@ impl Target {
         kind << 56 | rest
     }
 
-    /// Request of a token.
+    /// Decodes a token.
     pub(super) fn of(token: u64) -> Self {
         let rest = token & ((1 << 56) - 1);
         match token >> 56 {

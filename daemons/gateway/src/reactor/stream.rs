@@ -1,4 +1,5 @@
-//! Turns the bytes of a socket into the byte stream of the client protocol: PROXY header, TLS, HTTP upgrade, WebSocket frames, detection.
+//! Turns the bytes of a socket into the byte stream of the client protocol. Handles the PROXY header, TLS, the HTTP upgrade and WebSocket frames, and
+//! detects whether the client uses the binary protocol or JSON-RPC.
 
 use wk_wire::detect::{Detect, Options, ProxyMode, detect};
 use wk_wire::jsonrpc::{ErrorCode, SplitError, Splitter, results};
@@ -33,7 +34,7 @@ impl Conn {
         if self.listener.has_tls() { self.sealed_bytes(bytes, cx) } else { self.clear_bytes(bytes, cx) }
     }
 
-    /// Handles bytes of TLS records. Steps of a handshake are expensive. A round does only a few of them, so that others are served meanwhile.
+    /// Handles bytes of TLS records. Handshake steps are expensive, so a reactor does only a few in each round and postpones the rest.
     pub(super) fn sealed_bytes(&mut self, bytes: &[u8], cx: &mut Cx<'_>) -> Result<(), End> {
         if bytes.is_empty() && !self.put_off {
             return Ok(());
@@ -63,8 +64,8 @@ impl Conn {
         result
     }
 
-    /// Begins the TLS session with the first complete record. Before that, the connection can still continue in another program. So no session
-    /// begins while another program is about to take over.
+    /// Starts the TLS session when the first record is complete. Until then, the connection can still be handed over to a new gateway program, which
+    /// is impossible during a handshake. So no session is started while a handover is being prepared.
     fn begin_session(&mut self, bytes: &[u8], cx: &mut Cx<'_>) -> Result<(), End> {
         let input = self.collect(bytes);
         self.active_ms = cx.now_ms;
@@ -79,7 +80,7 @@ impl Conn {
         self.sealed_bytes(&input, cx)
     }
 
-    /// Continues with everything that waited for another program, for message ids or for a link.
+    /// Resumes work that had to wait: held-back SENDs, and a TLS handshake that was delayed by a handover.
     pub(super) fn go_on(&mut self, cx: &mut Cx<'_>) -> Result<(), End> {
         self.unpark(cx)?;
         let waits = self.listener.has_tls() && self.tls.is_none() && matches!(self.stage, Stage::Upgrade | Stage::Detect);
@@ -104,7 +105,7 @@ impl Conn {
         }
     }
 
-    /// Returns the received bytes of a head, which must be complete before it is parsed.
+    /// Takes the buffered input and appends `bytes`. Used for headers that can be parsed only when they are complete.
     fn collect(&mut self, bytes: &[u8]) -> Vec<u8> {
         let mut input = std::mem::take(&mut self.input);
         input.extend_from_slice(bytes);
@@ -116,7 +117,7 @@ impl Conn {
         Ok(())
     }
 
-    /// Length of the PROXY header; `None`: more bytes are needed.
+    /// Parses an optional PROXY header. Returns its length (0 if there is none), or `None` if more bytes are needed.
     fn proxy_header(&mut self, rest: &[u8], cx: &Cx<'_>) -> Result<Option<usize>, End> {
         let required = cx.settings.proxy == ProxyMode::Required;
         match proxy::parse(rest) {
@@ -134,7 +135,7 @@ impl Conn {
         }
     }
 
-    /// Length of the request head; `None`: more bytes are needed.
+    /// Parses and answers the HTTP upgrade request. Returns its length, or `None` if more bytes are needed.
     fn upgrade(&mut self, rest: &[u8], cx: &mut Cx<'_>) -> Result<Option<usize>, End> {
         match upgrade::parse(rest, cx.settings.trusts(self.peer.ip())) {
             Upgrade::NeedMore => Ok(None),
@@ -174,9 +175,9 @@ impl Conn {
         result
     }
 
-    /// Handles one piece. Returns false when the input is used up.
+    /// Handles one result of the WebSocket decoder. Returns false when the input is used up or the connection has ended.
     fn ws_piece(&mut self, piece: &Piece, payload: &[u8], cx: &mut Cx<'_>) -> Result<bool, End> {
-        // Some clients keep their connection open with PONGs that answer no PING. These count as activity.
+        // A PONG that answers the gateway's PING does not count as activity. Other PONGs do, because some clients send them as a keep-alive.
         let answers = *piece == Piece::Pong && payload.is_empty() && std::mem::take(&mut self.ping_open);
         if *piece != Piece::NeedMore && !answers {
             self.active_ms = cx.now_ms;
@@ -198,7 +199,7 @@ impl Conn {
     /// Handles bytes of the client protocol's stream.
     fn stream(&mut self, bytes: &[u8], cx: &mut Cx<'_>) -> Result<(), End> {
         if self.json && self.is_ws {
-            // Only collect here. The texts are parsed at the end of their message.
+            // Only buffer the bytes. JSON texts are parsed when their WebSocket message is complete.
             self.input.extend_from_slice(bytes);
         } else if self.input.is_empty() {
             let used = self.parse(bytes, cx)?;
@@ -224,7 +225,7 @@ impl Conn {
         }
     }
 
-    /// Handles all complete frames or texts at the front of `bytes`. Returns their length.
+    /// Handles all complete frames or JSON texts at the front of `bytes`. Returns the number of bytes used.
     fn parse(&mut self, bytes: &[u8], cx: &mut Cx<'_>) -> Result<usize, End> {
         let mut skipped = 0;
         if self.stage == Stage::Detect {
@@ -251,7 +252,7 @@ impl Conn {
         Ok(skipped + used)
     }
 
-    /// Handles a complete WebSocket message of JSON-RPC. If it does not consist of complete texts, an error is answered and the rest is skipped.
+    /// Handles a complete WebSocket message with JSON-RPC texts. At the first incomplete or invalid text, it sends an error and skips the rest.
     fn json_message(&mut self, cx: &mut Cx<'_>) -> Result<(), End> {
         let input = std::mem::take(&mut self.input);
         let mut splitter = Splitter::new(JSON_BYTES_MAX);
@@ -267,7 +268,7 @@ impl Conn {
             }
         }
         if self.stage == Stage::Waiting {
-            // Nothing may be sent before the answer to CONNECT (client.md §14.5).
+            // The CONNECT is still waiting for its answer, and no other output may come before that answer (client.md §14.5).
             return Err(End::MALFORMED);
         }
         self.put_with(cx, |out| results::error(out, None, ErrorCode::Parse, "parse error"));

@@ -11,9 +11,9 @@ use crate::exchange::{Event, SubEvent};
 use crate::limits::SUBS_OPEN_MAX;
 
 impl Conn {
-    /// Passes on SUBs of data channels, for the push worker. Refuses SUBs of other channel types.
+    /// Passes a SUB of a data channel to the hub, which sends it to the push worker. Refuses SUBs of other channel types.
     pub(super) fn sub(&mut self, mut sub: Sub, id: Option<Id>, cx: &mut Cx<'_>) {
-        // COMPAT: parameters may follow the channel id, as in a URL.
+        // COMPAT: the channel id may end with `?` and parameters, as in a URL. They are ignored.
         sub.channel_id.truncate(sub.channel_id.find('?').unwrap_or(sub.channel_id.len()));
         let reason = match ids::check_channel_id(sub.channel_type, &sub.channel_id) {
             _ if sub.channel_type != ChannelType::DATA => Reason::NOT_SUPPORT_CHANNEL_TYPE,
@@ -29,7 +29,7 @@ impl Conn {
         self.put(&frame, cx);
     }
 
-    /// Handles an EVENT of this type. One type subscribes the connection to updates of edited messages. All others are ignored.
+    /// Handles an EVENT from the client. The type `message_updates.enable` subscribes it to updates of edited messages. Other types are ignored.
     pub(super) fn event(&mut self, kind: &str, cx: &mut Cx<'_>) {
         let gets_events = self.json || self.version.has_event();
         if kind != "message_updates.enable" || !gets_events || self.subs_open >= SUBS_OPEN_MAX {
@@ -47,7 +47,7 @@ impl Conn {
         cx.events.push(Event::Sub(Box::new(SubEvent { at: self.at, sub, id: None })));
     }
 
-    /// Writes the answer of the push worker.
+    /// Writes the answer to a SUB that was passed to the hub.
     pub(super) fn answer_sub(&mut self, frame: &[u8], cx: &mut Cx<'_>) {
         self.subs_open = self.subs_open.saturating_sub(1);
         self.put(frame, cx);

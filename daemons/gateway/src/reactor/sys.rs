@@ -1,8 +1,8 @@
 //! The only `unsafe` code of the gateway: io_uring submission and the provided-buffer ring, behind a memory-safe interface.
 //!
-//! This module owns all memory that the kernel reads or writes. Received bytes, bytes being sent and the eight bytes of the wake-up read belong
-//! to [`Uring`] from submission to completion. Descriptors are borrowed only for the call. The caller keeps them open until the last completion
-//! of the connection. With a closed descriptor, the request would fail, but memory would stay safe.
+//! This module owns all memory that the kernel reads or writes. Receive buffers, bytes being sent and the eight bytes of the wake-up read belong to
+//! [`Uring`] from submission to completion. Descriptors are borrowed only for the call. The caller keeps them open until their last request has
+//! completed. If it closed one earlier, the request would fail, but there would be no memory error.
 
 #![expect(unsafe_code, reason = "the kernel reads and writes memory behind the compiler's back; see the head of this file")]
 
@@ -18,15 +18,15 @@ use io_uring::{IoUring, Probe, cqueue, opcode, squeue};
 
 use super::driver::{Driver, Options, Sockets};
 
-/// Group of the provided buffers. A ring has one group.
+/// Id of the group of provided buffers. Each ring has only one group.
 const BUFFER_GROUP: u16 = 0;
 /// Alignment that the kernel requires for a buffer ring. Unit: bytes.
 const PAGE_BYTES: usize = 4096;
-/// Alignment of receive buffers, which every allocation has. With a stricter one, the standard library would zero the memory itself. That would
-/// touch all 4 MiB at each start, instead of when bytes arrive.
+/// Alignment of the receive buffers. It is the allocator's default. With a larger alignment, the standard library would zero the memory itself, and
+/// so touch all 4 MiB at each start. With this one, pages are mapped only when data arrives.
 const DATA_ALIGN: usize = 16;
 
-/// Attempts to submit a full queue while the kernel cannot take it. After that, the ring has failed.
+/// Maximum number of retries when the submission queue is full and the kernel reports a temporary error. After that, the driver fails.
 const PUSH_TRIES_MAX: u32 = 10_000;
 
 /// The ring could not be created.
@@ -65,7 +65,7 @@ impl Completion {
         if self.result < 0 {
             return Err(io::Error::from_raw_os_error(-self.result));
         }
-        // SAFETY: the result of an accept is a new descriptor of this process, and this completion, used up here, is its only owner.
+        // SAFETY: the result of an accept is a new descriptor of this process. This completion is its only owner, and is consumed here.
         Ok(unsafe { OwnedFd::from_raw_fd(self.result) })
     }
 }
@@ -77,7 +77,7 @@ pub(super) struct Uring {
     /// Bytes being sent, by slot. A slot has at most one send in flight.
     sends: Vec<Option<Vec<u8>>>,
     sends_open: usize,
-    /// Completions that were taken to make room for a request. The next [`Driver::enter`] returns them.
+    /// Completions that were removed from the ring early, to make room for a request. The next [`Driver::enter`] returns them.
     early: Vec<Completion>,
     /// Memory for the wake-up read. The kernel may write to it while `wake_armed` is true.
     wake: Box<[u8; 8]>,
@@ -102,7 +102,7 @@ impl Uring {
         Ok(Self { ring, buffers, sends: Vec::new(), sends_open: 0, early: Vec::new(), wake: Box::new([0; 8]), wake_armed: false })
     }
 
-    /// Queues a request. If the queue is full, the kernel takes it first. A temporary error is retried up to [`PUSH_TRIES_MAX`] times.
+    /// Queues a request. If the queue is full, its entries are submitted first. A temporary error is retried up to [`PUSH_TRIES_MAX`] times.
     fn push(&mut self, entry: squeue::Entry, token: u64) -> io::Result<()> {
         let entry = entry.user_data(token);
         let mut tries = 0;
@@ -116,7 +116,7 @@ impl Uring {
                 Ok(_) => {}
                 Err(err) if passes(&err) && tries < PUSH_TRIES_MAX => {
                     tries += 1;
-                    // Waiting completions may be the reason why the kernel has no room.
+                    // The kernel may refuse submissions because the completion queue is full, so empty that queue.
                     reap(&mut self.ring, &mut self.early);
                     std::thread::yield_now();
                 }
@@ -143,14 +143,14 @@ impl Driver for Uring {
         }
         let held = self.sends.get_mut(slot).expect("the vector was grown to hold the slot");
         assert!(held.is_none(), "one send per slot at a time");
-        // Moving the vector does not move its heap memory. Nothing touches that until `sent` takes it out again.
+        // Moving the vector does not move its heap memory. That memory is not touched until `sent` returns the vector.
         let rest = held.insert(bytes).get(from..).expect("the start lies inside the bytes");
         let len = u32::try_from(rest.len()).unwrap_or(u32::MAX);
         let entry = opcode::Send::new(Fd(socket.as_raw_fd()), rest.as_ptr(), len).flags(libc::MSG_NOSIGNAL).build();
         self.sends_open += 1;
         let pushed = self.push(entry, token);
         if pushed.is_err() {
-            // The kernel never got the request, so no completion will come. Remove the bytes, or the next send of this slot would find them.
+            // The kernel never got the request, so no completion will come. Remove the buffer, or the slot would stay occupied.
             drop(self.sent(slot));
         }
         pushed
@@ -174,14 +174,14 @@ impl Driver for Uring {
     }
 
     fn cancel(&mut self, _fd: BorrowedFd<'_>, target: u64, token: u64) -> io::Result<()> {
-        // The cancelled request reports its own end, so a successful cancellation needs no completion.
+        // A successful cancel request needs no completion of its own, because the cancelled request gets one.
         let entry = opcode::AsyncCancel2::new(CancelBuilder::user_data(target)).build().flags(squeue::Flags::SKIP_SUCCESS);
         self.push(entry, token)
     }
 
     fn enter(&mut self, wait: Option<Duration>, _sockets: &Sockets<'_>, out: &mut Vec<Completion>) -> io::Result<()> {
         let wait = if self.early.is_empty() { wait } else { Some(Duration::ZERO) };
-        // The kernel produces deferred completions only in a call that waits for at least one. With a zero timeout, such a call is a poll.
+        // Always wait for at least one completion, because only then does the kernel run deferred work. With a zero timeout, the call does not block.
         let result = match wait {
             Some(time) => {
                 let time = Timespec::from(time);
@@ -208,7 +208,7 @@ impl Driver for Uring {
     }
 }
 
-/// True for temporary errors: a signal, completions that must be taken first, or a lack of memory for requests.
+/// True for temporary errors: a signal (EINTR), a full completion queue (EBUSY), or a lack of memory for requests (EAGAIN).
 fn passes(err: &io::Error) -> bool {
     matches!(err.raw_os_error(), Some(libc::EINTR | libc::EBUSY | libc::EAGAIN))
 }
@@ -234,14 +234,15 @@ impl Drop for Uring {
         }
         if let Some(buffers) = self.buffers.take() {
             match self.ring.submitter().unregister_buf_ring(BUFFER_GROUP) {
-                // Requests that hold a buffer can still write to this memory until the ring has ended, which is later. So the memory is leaked.
+                // Requests that hold a buffer can still write to it until the kernel has torn the ring down, which happens later. So leak the memory.
                 Ok(()) | Err(_) => std::mem::forget(buffers),
             }
         }
     }
 }
 
-/// Creates a ring with the best flags that this kernel has. Where possible, completions run when this thread asks for them.
+/// Creates a ring with the best flags that this kernel supports. With deferred task run, the kernel processes completions only when this thread asks
+/// for them.
 fn build(options: Options) -> Result<IoUring, RingError> {
     let mut builder = IoUring::builder();
     builder.setup_cqsize(options.completions).setup_submit_all().setup_single_issuer();
@@ -255,8 +256,8 @@ fn build(options: Options) -> Result<IoUring, RingError> {
     }
 }
 
-/// Checks that the kernel has all operations. Multishot receive has no probe of its own. It came with zero-copy send (Linux 6.0), which is
-/// probed instead.
+/// Checks that the kernel supports all needed operations. Multishot receive cannot be probed. So zero-copy send is probed instead: both were added in
+/// Linux 6.0.
 fn check_operations(ring: &IoUring) -> Result<(), RingError> {
     let mut probe = Probe::new();
     ring.submitter().register_probe(&mut probe).map_err(RingError::Probe)?;
@@ -318,8 +319,8 @@ impl Buffers {
 
     fn held(&self, buffer: u16, len: usize) -> &[u8] {
         let start = self.start(buffer);
-        // SAFETY: the buffer is ours between its completion and `give`, which needs `&mut self`; the length is cut to its size, and the
-        // memory was zeroed at the start, so every byte is initialised.
+        // SAFETY: the kernel does not write to the buffer between its completion and `give`, which needs `&mut self`. The length is capped at the
+        // size of the buffer. The memory was zeroed at the start, so every byte is initialised.
         unsafe { std::slice::from_raw_parts(start.as_ptr(), len.min(self.bytes)) }
     }
 
@@ -329,7 +330,7 @@ impl Buffers {
         let index = usize::from(self.tail & (self.count - 1));
         // SAFETY: the index is below the count, so the entry lies inside the allocation.
         let mut entry = unsafe { self.entries.add(index) };
-        // SAFETY: the kernel reads an entry only after the tail has passed it, so this one is ours.
+        // SAFETY: the kernel reads an entry only after the tail has passed it, so it does not access this entry now.
         let entry = unsafe { entry.as_mut() };
         entry.set_addr(u64::try_from(start.as_ptr().addr()).unwrap_or(0));
         entry.set_len(u32::try_from(self.bytes).unwrap_or(u32::MAX));
@@ -403,7 +404,7 @@ mod tests {
         ring.enter(Some(Duration::from_secs(60)), &|_| None, &mut early).unwrap();
         ring.early = early;
         let mut got = Vec::new();
-        // With the ring alone, this would wait forever.
+        // The ring has no more completions, so this call would block forever if it ignored `early`.
         ring.enter(None, &|_| None, &mut got).unwrap();
         assert_eq!((got.len(), got[0].token, ring.early.len()), (1, 42, 0));
         ring.sent(0);

@@ -1,11 +1,11 @@
 //! Timing wheel: returns keys when they are due, in ticks of [`TIMER_TICK`].
 //!
-//! Pure: the caller passes the time. Keys are never removed early. A connection that has postponed its timer checks its own time when the key
-//! comes, and inserts the key again. So activity of a connection costs nothing here.
+//! It does not read a clock: the caller passes the time. Timers cannot be cancelled or moved. When a key expires, its connection checks its real
+//! deadline, and inserts the key again if that deadline is later. So activity on a connection causes no work in the wheel.
 
 use crate::limits::TIMER_TICK;
 
-/// Number of slots. A key that is due later stays for more than one turn.
+/// Number of slots, one per tick. A key that is due more than `SLOTS` ticks ahead stays in its slot for several revolutions.
 const SLOTS: usize = 512;
 
 #[derive(Debug)]
@@ -69,7 +69,7 @@ impl Wheel {
         }
     }
 
-    /// Latest time for the next call of [`Wheel::expire`]; `None`: the wheel is empty.
+    /// Time by which [`Wheel::expire`] must be called again; `None`: the wheel is empty.
     pub fn next_ms(&self) -> Option<u64> {
         if self.len == 0 {
             return None;

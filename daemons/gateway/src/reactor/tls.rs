@@ -1,9 +1,9 @@
-//! TLS of one connection, sans I/O: decrypts received bytes and encrypts output.
+//! TLS of one connection, without I/O: decrypts received bytes and encrypts output.
 //!
 //! An idle connection has no buffers. Received bytes are decrypted in a buffer that all connections of the reactor share. Only an incomplete
 //! record is kept.
 //!
-//! rustls handles the records of a session until another program in this process has to continue with it. After that, [`Records`] does.
+//! rustls handles a session until the first handover to a new gateway program in this process. After that, [`Records`] handles it.
 
 use std::sync::Arc;
 
@@ -31,11 +31,11 @@ pub struct Secure {
 }
 
 impl Secure {
-    /// Uses one certificate for all listeners. For a WebSocket, browsers request `http/1.1` with ALPN.
+    /// Uses one certificate for all listeners. The WebSocket listener offers `http/1.1` by ALPN, because browsers request it.
     pub fn new(certificates: &wk_tls::Certificates) -> Self {
         let config = |protocols: &[&str]| {
             let mut config = Arc::unwrap_or_clone(certificates.server(protocols));
-            // Needed to hand sessions over to the next program.
+            // The keys must be exportable, to hand sessions over to a new gateway program.
             config.enable_secret_extraction = true;
             Arc::new(config)
         };
@@ -43,7 +43,8 @@ impl Secure {
     }
 }
 
-/// True when a session can handle the first bytes of a client: a complete record, or something that is no record.
+/// True when enough bytes have arrived to start a session: either a complete handshake record, or bytes that cannot be one, which the session then
+/// rejects.
 pub(super) fn is_record(input: &[u8]) -> bool {
     match *input {
         [] => false,
@@ -80,7 +81,7 @@ impl std::fmt::Debug for Tls {
 }
 
 impl Tls {
-    /// Creates the state for a connection that has not sent anything.
+    /// Creates the state for a new TLS session.
     pub(super) fn new(secure: Option<&Secure>, listener: Transport, handshake: Handshake) -> Result<Self, End> {
         let config = secure.map(|secure| if listener.is_ws() { &secure.ws } else { &secure.tcp });
         let session = config.and_then(|config| UnbufferedServerConnection::new(Arc::clone(config)).ok()).ok_or(End::TLS)?;
@@ -88,13 +89,13 @@ impl Tls {
         Ok(Self { session, input: Vec::new(), output: Vec::new(), open: false, handshake: Some(handshake), ends: false })
     }
 
-    /// Keeps bytes for later.
+    /// Buffers received bytes without processing them. Fails above [`TLS_INPUT_BYTES_MAX`].
     pub(super) fn hold(&mut self, bytes: &[u8]) -> Result<(), End> {
         self.input.extend_from_slice(bytes);
         if self.input.len() > TLS_INPUT_BYTES_MAX { Err(End::TLS) } else { Ok(()) }
     }
 
-    /// Decrypts received bytes, and passes them to `take` piece by piece. `shared` is a buffer for that.
+    /// Decrypts received bytes, and passes the plaintext of each record to `take`. `shared` is a scratch buffer.
     pub(super) fn receive(&mut self, bytes: &[u8], shared: &mut Vec<u8>, take: impl FnMut(&[u8]) -> Result<(), End>) -> Result<(), End> {
         shared.clear();
         shared.append(&mut self.input);
@@ -104,7 +105,7 @@ impl Tls {
         result.and_then(|()| self.hold(&[]))
     }
 
-    /// True when there is something to send, even if the connection has no output.
+    /// True when TLS itself has something to send, such as handshake messages or an alert.
     pub(super) fn wants_send(&self) -> bool {
         self.ends || !self.output.is_empty()
     }
@@ -114,13 +115,13 @@ impl Tls {
         &self.output
     }
 
-    /// Requests a `close_notify` alert after the last output. Returns false before the end of the handshake, when it cannot be sent.
+    /// Requests a `close_notify` alert after the last output. Returns false if the handshake is not finished, because the alert cannot be sent then.
     pub(super) fn end(&mut self) -> bool {
         (self.ends, self.handshake) = (self.open, None);
         self.open
     }
 
-    /// Encrypts the output. Returns the bytes for the socket, those of the handshake first; `None`: the session cannot encrypt any more.
+    /// Encrypts `output`. Returns the bytes for the socket, after any pending handshake bytes. `None`: the session cannot encrypt any more.
     pub(super) fn seal(&mut self, output: &[u8]) -> Option<Vec<u8>> {
         let ends = std::mem::take(&mut self.ends);
         if ends || !output.is_empty() {
@@ -132,7 +133,7 @@ impl Tls {
             }
             let mut input = std::mem::take(&mut self.input);
             let mut sealed = false;
-            // Received data can only be there if the connection has ended, so ignore it.
+            // Ignore decrypted input. Complete records can be left in the buffer only if the connection has ended.
             let (used, _) = self.run(
                 &mut input,
                 |_| Ok(()),
@@ -151,7 +152,8 @@ impl Tls {
         Some(std::mem::take(&mut self.output))
     }
 
-    /// Processes `input` until more is needed. If the handshake is done, `write` can then encrypt something. Returns the number of bytes used.
+    /// Processes the records in `input` until more bytes are needed. Then, if the handshake is done, it calls `write`, which may encrypt output.
+    /// Returns the number of bytes used.
     fn run(
         &mut self,
         input: &mut [u8],
@@ -188,7 +190,7 @@ impl Tls {
                 }
                 Ok(ConnectionState::BlockedHandshake | ConnectionState::Closed) => Some(Ok(())),
                 Ok(ConnectionState::PeerClosed) => Some(Err(End::after_flush(CloseReason::Peer))),
-                // Early data is not offered.
+                // The only other state is early data, which this server does not offer.
                 Ok(_) => Some(Err(End::TLS)),
                 Err(_) => {
                     used += discard;
@@ -214,7 +216,7 @@ impl Tls {
 
 /// Reason why nothing was written.
 enum Unwritten {
-    /// The buffer must have this size. Unit: bytes.
+    /// The buffer is too small, and needs this size. Unit: bytes.
     Room(usize),
     Never,
 }
@@ -237,7 +239,7 @@ impl From<EncryptError> for Unwritten {
     }
 }
 
-/// Appends what `write` puts into a buffer of at least `guess` bytes. Returns false if it fails.
+/// Lets `write` append bytes to `out`. It first gets room for `guess` bytes, and more if it asks for more. Returns false if it fails.
 fn put(out: &mut Vec<u8>, guess: usize, mut write: impl FnMut(&mut [u8]) -> Result<usize, Unwritten>) -> bool {
     let (start, mut room) = (out.len(), guess);
     loop {

@@ -1,15 +1,15 @@
-//! HTTP upgrade to WebSocket, sans I/O (RFC 6455 §4.2; client.md §2.3, §2.4).
+//! HTTP upgrade to WebSocket, without I/O (RFC 6455 §4.2; client.md §2.3, §2.4).
 
 use std::net::{IpAddr, SocketAddr};
 
 use crate::limits::{UPGRADE_BYTES_MAX, UPGRADE_HEADERS_MAX};
 
-/// Result of parsing a request head.
+/// Result of parsing the head of the HTTP request: its request line and headers.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Upgrade {
     /// The head is incomplete.
     NeedMore,
-    /// Answer with these bytes, and continue with WebSocket frames after `consumed` bytes.
+    /// Send `response` to the client. WebSocket frames follow after the first `consumed` bytes of the input.
     Accept {
         /// Length of the head.
         consumed: usize,
@@ -28,7 +28,7 @@ const BAD_REQUEST: &str = "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nCont
 const UPGRADE_REQUIRED: &str = "HTTP/1.1 426 Upgrade Required\r\nUpgrade: websocket\r\nConnection: Upgrade, close\r\n\
     Sec-WebSocket-Version: 13\r\nContent-Length: 0\r\n\r\n";
 
-/// Parses the head at the start of `bytes`. `trust_headers`: headers may name the client's address.
+/// Parses the request head at the start of `bytes`. If `trust_headers` is true, the client's address is taken from the forwarding headers.
 pub fn parse(bytes: &[u8], trust_headers: bool) -> Upgrade {
     let mut headers = [httparse::EMPTY_HEADER; UPGRADE_HEADERS_MAX];
     let mut request = httparse::Request::new(&mut headers);
@@ -72,7 +72,7 @@ fn has_token(headers: &[httparse::Header<'_>], name: &str, token: &str) -> bool 
         .any(|part| part.trim().eq_ignore_ascii_case(token))
 }
 
-/// First element of `X-Forwarded-For`, else `X-Real-IP`; the port from `X-Real-Port`.
+/// Returns the client's address. The IP is the first element of `X-Forwarded-For`, or else `X-Real-IP`. The port comes from `X-Real-Port`.
 fn forwarded(headers: &[httparse::Header<'_>]) -> Option<SocketAddr> {
     let listed = header(headers, "X-Forwarded-For").and_then(|v| v.split(',').next());
     let ip: IpAddr = listed.or_else(|| header(headers, "X-Real-IP"))?.trim().parse().ok()?;

@@ -1,7 +1,7 @@
-//! WebSocket framing of a server (RFC 6455), sans I/O: a streaming decoder without buffers of its own, and the header of an outgoing frame.
+//! Server side of WebSocket framing (RFC 6455), without I/O: a streaming decoder, and an encoder for the headers of outgoing frames.
 //!
-//! Data bytes are passed on as they arrive, so a message is never held here. Fragments need no reassembly, because the client protocol is a byte
-//! stream (client.md §2.2). Only control frames, at most 125 bytes, are collected.
+//! Payload bytes are passed on as they arrive, so a message is never buffered here. Fragments need no reassembly, because the client protocol is a
+//! byte stream (client.md §2.2). Only control frames, which have at most 125 bytes, are buffered.
 
 use wk_proto::gateway::v1 as pb;
 
@@ -9,15 +9,15 @@ use crate::limits::WS_MESSAGE_BYTES_MAX;
 
 /// Largest payload of a control frame. Source: RFC 6455 §5.5. Unit: bytes.
 const CONTROL_BYTES_MAX: usize = 125;
-/// Largest head of a masked frame. Unit: bytes.
+/// Largest header of a masked frame. Unit: bytes.
 const HEAD_BYTES_MAX: usize = 14;
 
-/// Next part of the input.
+/// Result of one call of [`Decoder::next`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Piece {
-    /// All input was taken. The frame continues in the next bytes.
+    /// All input was consumed, and more is needed.
     NeedMore,
-    /// Payload bytes of a data message, unmasked, are in the output buffer.
+    /// The output buffer has the next unmasked payload bytes of a data message.
     Data,
     /// The last frame of a data message has ended.
     MessageEnd,
@@ -44,7 +44,7 @@ pub enum WsError {
     /// A control frame that is fragmented or longer than 125 bytes.
     #[error("malformed websocket control frame")]
     Control,
-    /// A continuation without a start, or a start inside a message.
+    /// A continuation frame outside a message, or a new message before the previous one has ended.
     #[error("websocket fragments out of order")]
     Fragments,
     /// The message is longer than the limit.
@@ -58,7 +58,7 @@ struct Frame {
     fin: bool,
     opcode: u8,
     mask: [u8; 4],
-    /// Payload bytes taken so far. They give the position in the mask.
+    /// Number of payload bytes consumed so far. It determines the position in the mask.
     taken: u64,
     rest: u64,
 }
@@ -71,7 +71,7 @@ pub struct Decoder {
     frame: Option<Frame>,
     /// A data message has begun and not ended.
     in_message: bool,
-    /// Payload bytes of that message so far.
+    /// Total payload size of the current message's frames so far.
     message_bytes: u64,
     control: Vec<u8>,
 }
@@ -97,7 +97,7 @@ impl Decoder {
         }
     }
 
-    /// Takes payload bytes of a frame; `None` at the end of a fragment that is not the last one.
+    /// Consumes payload bytes of a frame. Returns `None` at the end of a fragment that is not the last one of its message.
     fn payload(&mut self, mut frame: Frame, input: &mut &[u8], out: &mut Vec<u8>) -> Option<Piece> {
         let want = usize::try_from(frame.rest).unwrap_or(usize::MAX).min(input.len());
         let (payload, rest) = input.split_at(want);
@@ -119,7 +119,7 @@ impl Decoder {
             });
         }
         if want > 0 {
-            // The end of the frame is reported by the next call, which takes nothing.
+            // Return the data now. The next call reports the end of the frame, without consuming input.
             self.frame = Some(frame);
             return Some(Piece::Data);
         }
@@ -168,7 +168,7 @@ impl Decoder {
         Some(Self { head, head_len: bytes.len(), frame, in_message, message_bytes, control: control.into() })
     }
 
-    /// Collects a head; `None` when it is incomplete and the input is used up.
+    /// Reads a frame header. Returns `None` if the input ends before the header is complete.
     fn head(&mut self, input: &mut &[u8]) -> Result<Option<Frame>, WsError> {
         loop {
             let need = head_need(self.head.get(..self.head_len).unwrap_or_default())?;
@@ -214,7 +214,7 @@ impl Decoder {
     }
 }
 
-/// Length of a head that starts with these bytes. Checks each byte as soon as it is there.
+/// Returns the length of the frame header that starts with these bytes, as far as it is known yet. Fails as soon as a byte is invalid.
 fn head_need(head: &[u8]) -> Result<usize, WsError> {
     let Some(first) = head.first() else { return Ok(2) };
     if first & 0x70 != 0 {
@@ -234,7 +234,7 @@ fn head_need(head: &[u8]) -> Result<usize, WsError> {
     })
 }
 
-/// Appends the payload without its mask. `at`: position of its first byte inside the frame.
+/// Unmasks `payload` and appends it to `out`. `at` is the offset of its first byte in the frame's payload.
 fn unmask(payload: &[u8], mask: [u8; 4], at: u64, out: &mut Vec<u8>) {
     let mut mask = mask;
     mask.rotate_left(usize::try_from(at % 4).unwrap_or(0));
@@ -264,7 +264,7 @@ pub enum Opcode {
     Pong = 10,
 }
 
-/// Appends the head of an unmasked, unfragmented frame of `len` payload bytes.
+/// Appends the header of an unmasked, unfragmented frame with `len` payload bytes.
 pub fn put_head(out: &mut Vec<u8>, opcode: Opcode, len: usize) {
     out.push(0x80 | opcode as u8);
     match (u8::try_from(len), u16::try_from(len)) {
@@ -280,7 +280,7 @@ pub fn put_head(out: &mut Vec<u8>, opcode: Opcode, len: usize) {
     }
 }
 
-/// Appends a CLOSE. Only the statuses 1001 (the server goes away) and 1000 are ever sent (client.md §2.3).
+/// Appends a CLOSE frame. Its status is 1001 if the server is stopping, and 1000 in all other cases (client.md §2.3).
 pub fn put_close(out: &mut Vec<u8>, going_away: bool) {
     let status: u16 = if going_away { 1001 } else { 1000 };
     put_head(out, Opcode::Close, 2);

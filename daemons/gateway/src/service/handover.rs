@@ -1,7 +1,8 @@
-//! Lets another program replace this one. It continues with the clients, which only notice a pause (`docs/architecture.md` §5).
+//! Handover: a new gateway program replaces this one in the same process. Clients stay connected, and only notice a pause
+//! (`docs/architecture.md` §5).
 //!
-//! Nothing else runs on this thread from the moment in which the reactors stop until the other program begins. So the state of hubs and links
-//! does not change either. If anything prevents the takeover, the reactors continue, and it is tried again.
+//! From the moment the reactors stop until the new program is executed, nothing else runs on this thread. So the state of hubs and links cannot
+//! change. If a temporary problem prevents the handover, the reactors resume, and the handover is retried.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -39,13 +40,13 @@ pub fn answer_trial() -> ExitCode {
     })
 }
 
-/// State with which the links begin.
+/// State from the previous program that is needed to start the links.
 #[derive(Debug, Default)]
 pub(super) struct LinksLeft {
     pub(super) user: sender::Left,
     pub(super) push: sender::Left,
     pub(super) peers: Vec<Peer>,
-    /// Clients that wait for the links.
+    /// Clients from the previous program. They are served only after the links have started.
     pub(super) clients: Option<Clients>,
 }
 
@@ -57,7 +58,7 @@ pub(super) struct Clients {
     pub(super) moments: Moments,
 }
 
-/// Time when a takeover began, then the time when each step ended: see [`REEXEC_STEPS`]. Unit: monotonic us.
+/// Timestamps of a handover: its start, then the end of each step in [`REEXEC_STEPS`]. Unit: monotonic µs.
 #[derive(Debug)]
 pub(super) struct Moments(Vec<u64>);
 
@@ -67,7 +68,7 @@ impl Moments {
         self.0.push(monotonic_us());
     }
 
-    /// Notes the end of the last step, and reports how long clients waited for each.
+    /// Records the end of the last step, and reports the duration of each step in the log and the metrics.
     pub(super) fn tell(mut self, metrics: &Metrics) {
         self.note();
         let mut steps = Vec::new();
@@ -90,7 +91,7 @@ pub(super) struct Left {
     moments: Moments,
 }
 
-/// Reads the state that the previous program wrote; `None`: there was none.
+/// Reads the state that the previous program wrote. `None`: this program was not started by a handover.
 pub(super) fn written(context: &Context) -> Result<Option<pb::Handover>, Failure> {
     let Some(bytes) = context.handover().or_exit(Exit::Bug)? else { return Ok(None) };
     context.may_fail_at(Step::Unpack)?;
@@ -111,7 +112,7 @@ impl Left {
         let links = &context.config().links;
         let window = Window::new(links.batches, links.batch_items);
         let left = wk_lifecycle::guarded(|| Self::try_read(state, execed_us, window, reactors)).ok().flatten();
-        let left = left.ok_or_else(|| Failure::new(Exit::Bug, "the state of the program before cannot be read"))?;
+        let left = left.ok_or_else(|| Failure::new(Exit::Bug, "the state of the previous program cannot be read"))?;
         let mut numbers: Vec<i32> = left.clients.sockets().collect();
         numbers.sort_unstable();
         match context.not_handed(&numbers) {
@@ -138,7 +139,8 @@ impl Left {
         })
     }
 
-    /// Takes the state over. From here on there is no way back. Returns the state with which the links begin.
+    /// Takes over the state and the sockets. After this call, the previous program can no longer be restored. Returns the state for starting the
+    /// links.
     pub(super) fn go_on(self, context: &Context) -> LinksLeft {
         let mut moments = self.moments;
         moments.note();
@@ -152,7 +154,7 @@ impl Left {
 }
 
 impl Gateway {
-    /// Lets another program continue with the clients. Returns only if that fails. Then everything is as before.
+    /// Executes the new program and hands the clients over to it. Returns only if that fails; this program then continues to serve.
     pub(super) async fn hand_over(&self, state: &mut Serving, order: Order) -> Result<(), Failure> {
         let until = Instant::now() + HANDOVER_TIMEOUT;
         let why = loop {
@@ -183,30 +185,30 @@ impl Gateway {
             }
             self.until(Instant::now() + HANDOVER_PAUSE, || false).await?;
         };
-        order.fail(&format!("{why}; try again, or `wkctl restart gateway --fast`: clients connect again then"));
+        order.fail(&format!("{why}; try again, or `wkctl restart gateway --fast`, which disconnects clients"));
         Ok(())
     }
 
-    /// Serializes the state and executes the other program. Returns the error if that fails. `Err`: a temporary reason prevented the handover. Such
-    /// reasons are checked before any client is disconnected because its connection cannot be handed over.
+    /// Serializes the state and executes the new program. Does not return on success. `Ok` has the error of a failed `exec`. `Err` has a temporary
+    /// reason that prevented the handover, so the caller can retry. Most such reasons are checked before any TLS client is disconnected.
     fn execute(&self, order: &Order) -> Result<io::Error, String> {
         let (links, server) = self.links.get().zip(self.server.get()).ok_or("it has no links yet")?;
         let owed = || links.user.pack().zip(links.push.pack()).ok_or("buckets of workers are moving");
         if self.hubs.reports().accept_stopped == 0 {
-            return Err("its listeners did not rest".to_owned());
+            return Err("it did not stop accepting in time".to_owned());
         }
         let known = {
             let (user, push) = owed()?;
-            // Estimate the size of the hubs' state from the unsettled items for user workers and the number of sessions. Reading the hubs would make
-            // clients wait.
+            // Estimate the size of the hubs' state from the items for user workers and the number of sessions. Serializing the hubs to measure it
+            // would delay clients.
             2 * user.encoded_len() + push.encoded_len() + self.hubs.sessions() * HANDOVER_SESSION_BYTES
         };
         if self.shared.output.get() + known as u64 > HANDOVER_BYTES_MAX as u64 {
-            return Err("too much is under way".to_owned());
+            return Err("too much data is in flight".to_owned());
         }
         let began_us = monotonic_us();
         self.context.may_fail_at(Step::Still).map_err(|failure| failure.chain())?;
-        let mut still = self.reactors.stand_still(HALT_TIMEOUT).ok_or("its reactors were busy, or held too much")?;
+        let mut still = self.reactors.stand_still(HALT_TIMEOUT).ok_or("its reactors were busy, or buffered too much data")?;
         let still_us = monotonic_us();
         let (user, push) = owed()?;
         let handover = pb::Handover {

@@ -1,4 +1,4 @@
-//! Tests that need a process of their own, for its limits or its memory.
+//! Helper for tests that need their own process, for example because they change resource limits.
 
 use std::process::Command;
 
@@ -6,7 +6,8 @@ use wk_config::Reactor;
 
 const CHILD: &str = "WK_GATEWAY_ALONE";
 
-/// True in the child process, where the test does its work. Elsewhere, runs the test in a child process, which must succeed.
+/// Runs the test again in a child process, checks that it passes, and returns false. In that child process it returns true, and the caller runs the
+/// body of the test.
 #[expect(clippy::disallowed_methods, reason = "the parent can hand its child nothing but environment")]
 pub(crate) fn alone(test: &str, on: Reactor) -> bool {
     if std::env::var_os(CHILD).is_some() {

@@ -1,4 +1,4 @@
-//! Limits of input and output.
+//! Tests the limits for input and output.
 
 use std::sync::atomic::Ordering;
 
@@ -50,7 +50,7 @@ fn too_much_output_in_all_closes_those_it_waits_for(on: Reactor) {
     let rig = Rig::start(Settings { output_total_bytes_max: 1 << 20, ..settings(on) });
     let (slow, at_slow) = logged_in(&rig);
     let (mut healthy, at_healthy) = logged_in(&rig);
-    // Use up the budget, like output of another connection.
+    // Exceed the total output limit, as if other connections had much unsent output.
     rig.shared.output.add(2 << 20);
     for n in 0..100 {
         rig.write(at_healthy.at, &b"\x50\x03abc"[..]);
@@ -67,7 +67,7 @@ fn too_much_output_in_all_closes_those_it_waits_for(on: Reactor) {
     rig.stop();
 }
 
-/// Messages of a group that are larger than what waits for a connection in a full gateway.
+/// Simulates large group messages. Each one is larger than the output that a connection may keep when the total limit is exceeded.
 fn a_client_that_reads_stays_while_others_do_not(on: Reactor) {
     let rig = Rig::start(Settings { output_total_bytes_max: 4 << 20, output_bytes_max: 64 << 20, ..settings(on) });
     let slow: Vec<_> = (0..4).map(|_| logged_in(&rig)).collect();
@@ -94,7 +94,7 @@ fn a_client_that_sends_a_message_stays_while_others_hold_halves(on: Reactor) {
     let half = 100 << 10;
     idle.send(&send_frame(1, &[b'x'; 200 << 10])[..half]);
     rig.until(|| rig.shared.input.get() >= half as u64);
-    // There is hardly any room left.
+    // Fill the input budget until only 2 KiB are left.
     let held = rig.shared.input.get() + (2 << 10);
     rig.shared.input.add(usize::try_from(INPUT_TOTAL_BYTES_MAX - held).unwrap());
     let message = send_frame(1, &[b'y'; 8 << 10]);
@@ -115,7 +115,7 @@ fn output_that_stands_still_closes_whatever_else_comes(on: Reactor) {
     }
     let closed = || rig.metrics.closed.at(CloseReason::OutputStalled.index()).get() > 0;
     while !closed() {
-        // Both are heard of, one reads.
+        // Both clients keep sending PINGs, but only one of them reads.
         drop(std::io::Write::write(&mut slow.socket, &[0x70]));
         reader.send(&[0x70]);
         assert_eq!(reader.frame(), [0x80]);
@@ -179,7 +179,7 @@ fn too_much_parked_stops_the_reading_and_all_arrive_in_order(on: Reactor) {
     });
     let first = rig.send();
     assert_eq!(first.sent.client_seq, 0);
-    // Nothing is answered, so the six megabytes cannot all be parked: the reading must stop.
+    // No SEND is answered, and 6 MB are more than the gateway may buffer, so it must stop reading.
     let until = std::time::Instant::now() + crate::rig::DEADLINE;
     while rig.metrics.reads_paused.get() == 0 {
         assert!(std::time::Instant::now() < until, "reading goes on");

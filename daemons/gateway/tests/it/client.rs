@@ -85,7 +85,7 @@ impl<S: Read + Write> Client<S> {
         (head[0] & 0x0f, self.bytes(usize::try_from(len).unwrap()))
     }
 
-    /// All bytes up to the end of the stream. A reset also counts as the end, because the server does not linger for clients that it disconnects.
+    /// Returns all bytes up to the end of the stream. A reset also counts as the end, because the server may close a socket with unread input.
     pub(crate) fn rest(&mut self) -> Vec<u8> {
         let mut chunk = [0; 64 << 10];
         loop {
@@ -99,7 +99,7 @@ impl<S: Read + Write> Client<S> {
         std::mem::take(&mut self.buffer)
     }
 
-    /// All bytes up to a clean end of the stream.
+    /// Returns all bytes up to the end of the stream. A reset fails the test.
     pub(crate) fn clean_rest(&mut self) -> Vec<u8> {
         while self.fill() {}
         std::mem::take(&mut self.buffer)

@@ -1,4 +1,4 @@
-//! Accepting, quiesce, drain.
+//! Tests how reactors start and stop accepting, refuse new SENDs (quiesce), and close all connections (drain).
 
 use wk_config::Reactor;
 use wk_gateway::config::Settings;
@@ -24,7 +24,7 @@ fn nothing_is_accepted_before_admission_and_after_stop_accept(on: Reactor) {
     assert!(rig.none(|_| true));
     rig.reactors.main.post_one(Command::Admit);
     assert_eq!(rig.login().connect.uid, "early");
-    // Round robin over both reactors.
+    // The next connections are distributed round robin over both reactors.
     let mut other = Client::connect(rig.ws);
     other.send(b"x\r\n\r\n");
     other.rest();
@@ -64,7 +64,7 @@ fn connection_ids_differ_between_reactors_and_lives(on: Reactor) {
 }
 
 fn quiesce_takes_no_sends_but_answers_and_pings_go_on_and_drain_loses_no_byte(on: Reactor) {
-    // A linger time that is long enough for everything that the client sends below.
+    // After its half-close, the gateway must keep reading long enough for everything that the client sends below.
     let rig = Rig::start(Settings { linger_ms: 600_000, ..settings(on) });
     let mut client = Client::connect(rig.tcp);
     client.send(&connect_frame("ann"));
@@ -83,7 +83,7 @@ fn quiesce_takes_no_sends_but_answers_and_pings_go_on_and_drain_loses_no_byte(on
     let tail = vec![0x50; 3 << 20];
     rig.write(login.at, tail.clone());
     rig.reactors.drain();
-    // The client continues to send and does not close by itself. It still gets all output, and a clean end.
+    // The client keeps sending and does not close its socket. It must still get all output, and no reset.
     client.send(&send_frame(3, b"z"));
     let got = client.clean_rest();
     drop(client);
@@ -120,7 +120,7 @@ fn who_came_before_the_quiesce_gets_a_handshake(on: Reactor) {
     while !ws.bytes(1).ends_with(b"\n") || ws.bytes(1) != b"\r" {}
     ws.bytes(1);
     assert_eq!(ws.ws().1[0] >> 4, 2);
-    // Count the three logins, as a real hub does. Only the silent connections are left then.
+    // Subtract the three logins from the count, as a real hub would. Only the two clients that have sent nothing are left.
     assert_eq!(rig.shared.newcomers(), 5);
     (0..3).for_each(|_| rig.shared.newcomer_left());
     rig.reactors.drain();
@@ -164,7 +164,7 @@ fn who_says_nothing_does_not_hold_a_drain(on: Reactor) {
     let mut silent = Client::connect(rig.tcp);
     rig.until(|| rig.metrics.conns.get() == 1);
     rig.reactors.drain();
-    // The client never closes by itself.
+    // The drain must finish although the client keeps its socket open.
     rig.wait(|e| matches!(e, Event::Drained(_)).then_some(()));
     assert!(silent.clean_rest().is_empty());
     rig.reactors.join();

@@ -1,4 +1,4 @@
-//! The hub is told of the end of a connection right after everything that the client had sent, whatever happens to the socket.
+//! Tests that the hub learns of the end of a connection right after the client's last SEND, even if the socket is still open.
 
 use wk_config::Reactor;
 use wk_gateway::config::Settings;
@@ -13,7 +13,7 @@ on_both! {
     what_was_sent_before_a_goodbye_waits_for_ids,
 }
 
-/// Settings with a linger time that is longer than a test.
+/// Settings with which the gateway waits longer than the whole test for a client to close its socket.
 fn lingering(on: Reactor) -> Settings {
     Settings { linger_ms: 600_000, ..settings(on) }
 }
@@ -61,7 +61,7 @@ fn an_end_is_told_while_its_socket_is_open(on: Reactor) {
     let (client, login) = logged_in(&rig);
     rig.post(login.at, Command::Kick(login.at, (&b"\x90\x03\x0c\x00\x00"[..]).into(), 100));
     told(client, CloseReason::Kicked);
-    // The client is gone, with output that it has not taken.
+    // The client half-closes its socket while it still has unread output.
     let (mut client, login) = logged_in(&rig);
     rig.write(login.at, vec![0x50; 7 << 20]);
     assert_eq!(client.bytes(1), [0x50], "the output has begun");
@@ -74,7 +74,7 @@ fn an_end_is_told_while_its_socket_is_open(on: Reactor) {
     rig.reactors.join();
 }
 
-/// The limits of a connection hold SENDs back, and the answers that would make room do not come any more.
+/// The limit for unanswered SENDs holds most SENDs back, and the test never answers any. They must still be passed on when the client disconnects.
 fn what_was_sent_before_a_goodbye_is_handed_over_before_its_end(on: Reactor) {
     let rig = Rig::start(Settings { sends_open_max: 2, ..lingering(on) });
     let sends: Vec<u8> = (1..=50).flat_map(|n| send_frame(n, b"x")).collect();
@@ -87,7 +87,7 @@ fn what_was_sent_before_a_goodbye_is_handed_over_before_its_end(on: Reactor) {
     ws.send(&[(1..=50).flat_map(|n| ws_frame(true, 2, &send_frame(n, b"x"))).collect(), ws_frame(true, 8, &[0x03, 0xe8])].concat());
     let mut came = std::collections::HashMap::<_, u32>::new();
     for _ in 0..3 * 51 {
-        // In their order: the first event that is there.
+        // Take the events in the order in which they were reported.
         let (at, client_seq) = rig.wait(|event| match event {
             Event::Send(send) => Some((send.sent.at, Some(send.sent.client_seq))),
             Event::Closed(at, _) => Some((*at, None)),

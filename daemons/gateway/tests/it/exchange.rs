@@ -1,4 +1,5 @@
-//! A gateway executes another program while clients talk to it, and that program executes the next one. All these programs are this test.
+//! Tests handovers under load: a gateway repeatedly replaces its own program with `exec` while clients send messages. The gateway is this test
+//! binary, running in a child process.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -42,7 +43,7 @@ on_both! {
 
 const CHILD: &str = "WK_GATEWAY_EXCHANGES";
 const EXCHANGES: u32 = 6;
-/// Number of reactors of each program, in turn.
+/// Number of reactors in each successive program. The list repeats.
 const REACTORS: [u16; 4] = [3, 1, 3, 2];
 /// Number of SENDs that a client has in flight.
 const OPEN: u32 = 24;
@@ -77,7 +78,7 @@ fn clients_stay_while_programs_follow_one_another(on: Reactor) {
                 assert!(Instant::now() < until, "a client is not served after exchange {exchange}: {counts:?}");
                 thread::park_timeout(Duration::from_millis(1));
             }
-            // The login makes the program execute the next one, which answers the login.
+            // A login of the user `next` triggers a handover. The new program answers this login.
             drop(logged_in(tcp, "next", exchange));
         }
         stop.store(true, Ordering::Relaxed);
@@ -115,7 +116,7 @@ impl Drop for Gateway {
     }
 }
 
-/// A client whose login is answered after this number of exchanges.
+/// Logs a client in, and checks that the answer comes from the program that runs after `exchange` handovers.
 fn logged_in(addr: SocketAddr, uid: &str, exchange: u32) -> Client {
     let mut client = Client::connect(addr);
     client.send(&connect_frame(uid));
@@ -125,7 +126,7 @@ fn logged_in(addr: SocketAddr, uid: &str, exchange: u32) -> Client {
     client
 }
 
-/// Sends without a pause. Each SEND must be answered once, in order, and must come back unchanged.
+/// Sends messages continuously. Each SEND must be answered once and in order, and the mock workers must echo it unchanged.
 fn talk(addr: SocketAddr, n: usize, stop: &AtomicBool, count: &AtomicU32) {
     let is_ws = n < 3;
     let mut client = Client::connect(addr);
@@ -152,7 +153,7 @@ fn talk(addr: SocketAddr, n: usize, stop: &AtomicBool, count: &AtomicU32) {
     }
 }
 
-/// Like [`talk`], but with JSON-RPC in small pieces, and with requests that the gateway answers itself.
+/// Sends JSON-RPC pings continuously, each in two pieces, and checks the answers.
 fn ask(addr: SocketAddr, stop: &AtomicBool, count: &AtomicU32) {
     let mut client = Client::connect(addr);
     client.send(br#"{"method":"connect","id":"c","params":{"uid":"json"}}"#);
@@ -170,7 +171,7 @@ fn ask(addr: SocketAddr, stop: &AtomicBool, count: &AtomicU32) {
     }
 }
 
-/// SENDs and logins that the gateway has passed to workers, which have not answered them. A thread plays the workers.
+/// Mock workers: the queue of items that they have not answered yet, and the thread that answers them.
 #[derive(Clone)]
 struct Workers(Arc<Mutex<VecDeque<(Kind, Bytes, u64)>>>, Thread);
 
@@ -208,7 +209,7 @@ impl Uplink for Workers {
 }
 
 impl Workers {
-    /// Answers everything that is open. Returns true when a login waits for another program.
+    /// Answers all queued items. Returns true if it has stopped at a login that triggers a handover.
     fn answer(&self, hubs: &Hubs, program: u64) -> bool {
         let mut encoder = Encoder::default();
         let say = |kind, body| hubs.deliver(monotonic_ms(), Place::here(0), [(kind, body)]);
@@ -254,7 +255,7 @@ impl Workers {
     }
 }
 
-/// Runs a gateway with workers of its own, until it is killed.
+/// Runs a gateway with mock workers, until it is killed.
 fn serve(env: &Env, on: Reactor) {
     let var = |name| env.get(name).unwrap();
     let (mut named, others) = NamedFds::inherit_all(var("WK_LISTEN_FDS"), var("WK_LISTEN_FDNAMES")).unwrap();
@@ -262,7 +263,7 @@ fn serve(env: &Env, on: Reactor) {
     let left = handed.as_mut().map(|handed| pb::Handover::decode(&*handed.state().unwrap()).unwrap()).unwrap_or_default();
     let listeners = [("tcp", Transport::Tcp), ("ws", Transport::Ws)];
     let listeners = listeners.map(|(name, transport)| (transport, TcpListener::from(named.copy(name).unwrap())));
-    // The time differs for each program.
+    // This test uses the field `began_us` to count the handovers.
     let program = left.began_us;
     let count = REACTORS[usize::try_from(program).unwrap() % REACTORS.len()];
     let settings = Arc::new(Settings { rings_within_ms: 60_000, ..settings(on) });

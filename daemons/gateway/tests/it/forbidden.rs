@@ -1,4 +1,4 @@
-//! The kernel refuses io_uring, as with Docker's standard seccomp profile.
+//! Tests the gateway when the kernel refuses io_uring, as it does under Docker's default seccomp profile.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! All open files for clients are in use.
+//! Tests a gateway that has used up its file descriptors for clients.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;

@@ -1,4 +1,4 @@
-//! Reactors that stop for a handover, and other reactors that continue with their clients.
+//! Tests the handover of connections from one set of reactors to another, as when a new gateway program replaces the old one.
 
 use std::thread;
 
@@ -23,14 +23,14 @@ pub(crate) fn other(on: Reactor) -> Reactor {
     if on == Reactor::Epoll { Reactor::IoUring } else { Reactor::Epoll }
 }
 
-/// Hands the clients of `from` over to `to`. `from` stays stopped until the first result is dropped.
+/// Hands the clients of `from` over to `to`. `from` stays stopped until the returned [`Still`] is dropped.
 pub(crate) fn handed_over(from: &Rig, to: &Rig) -> (Still, Places) {
     from.reactors.main.post_one(Command::StopAccept);
     from.wait(|e| matches!(e, Event::AcceptStopped(_)).then_some(()));
     let mut still = from.reactors.stand_still(DEADLINE).unwrap();
     let left = Left::read(std::mem::take(&mut still.clients), still.conns_made, to.reactors.subs.len()).unwrap();
     let places = left.places();
-    // The sockets that another program would find open in its process.
+    // Duplicate the sockets, to simulate the descriptors that a new program inherits.
     let us = pidfd_open(getpid(), PidfdFlags::empty()).unwrap();
     let moved = left.with_sockets(|number| Some(pidfd_getfd(&us, number, PidfdGetfdFlags::empty()).unwrap()));
     for (sub, moved) in to.reactors.subs.iter().zip(moved) {
@@ -39,7 +39,7 @@ pub(crate) fn handed_over(from: &Rig, to: &Rig) -> (Still, Places) {
     (still, places)
 }
 
-/// Stops both rigs. The connections of the first one belong to the second.
+/// Stops both rigs. `to` stops first, because it has taken over the connections of `from`.
 fn stop(still: Still, from: Rig, to: Rig) {
     to.stop();
     drop(still);
@@ -48,16 +48,16 @@ fn stop(still: Still, from: Rig, to: Rig) {
 
 fn clients_go_on_at_any_point(on: Reactor) {
     let (from, to) = (Rig::with(Settings { sends_open_max: 1, ..settings(on) }, 2), Rig::with(settings(other(on)), 3));
-    // In the middle of its CONNECT.
+    // This client has sent only a part of its CONNECT.
     let mut begun = Client::connect(from.tcp);
     let frame = connect_frame("begun");
     begun.send(&frame[..7]);
     from.until(|| from.metrics.bytes_in.get() == 7);
-    // A user worker has its login.
+    // This client is waiting for its CONNACK.
     let mut waiting = Client::connect(from.tcp);
     waiting.send(&[connect_frame("waiting"), send_frame(1, b"early")].concat());
     let login = from.login();
-    // It has 3 MiB to read, and SENDs that wait for the answer to the first one.
+    // This client has 3 MiB to read. Two of its SENDs are held back until the first one is answered.
     let mut slow = Client::connect(from.tcp);
     slow.send(&connect_frame("slow"));
     let slow_login = from.login();
@@ -68,7 +68,7 @@ fn clients_go_on_at_any_point(on: Reactor) {
     let long: Vec<u8> = (0_u32..3 << 18).flat_map(u32::to_be_bytes).collect();
     from.write(slow_login.at, long.clone());
     from.write(slow_login.at, vec![7; 9]);
-    // In the middle of a WebSocket frame, and of a JSON text.
+    // These two clients have sent only a part of a WebSocket frame, and of a JSON text.
     let mut ws = Client::connect(from.ws);
     ws.send(&[UPGRADE, &ws_frame(true, 2, &connect_frame("ws"))].concat());
     from.accept(&from.login());
@@ -105,7 +105,7 @@ fn clients_go_on_at_any_point(on: Reactor) {
     assert_eq!(to.send().sent.client_seq, 4);
     json.send(br#"ng","id":7}"#);
     assert_eq!(json.json()["id"], 7);
-    // Connection ids continue after those of the first rig.
+    // New connections do not reuse the ids of the first rig.
     let mut late = Client::connect(to.tcp);
     late.send(&connect_frame("late"));
     let late_login = to.login();
@@ -173,7 +173,7 @@ fn nothing_is_lost_or_sent_twice_when_it_is_called_off(on: Reactor) {
             let still = rig.reactors.stand_still(DEADLINE).unwrap();
             assert_eq!(still.clients.len(), 4);
         }
-        // A client that has everything stays until all have it.
+        // Keep every client connected until all of them have read their output.
         let clients: Vec<Client> = readers.into_iter().map(|reader| reader.join().unwrap()).collect();
         assert_eq!(clients.len(), 4);
     });

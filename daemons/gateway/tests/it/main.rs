@@ -1,4 +1,4 @@
-//! Real reactors on loopback sockets. The test plays their hub.
+//! Tests real reactors on loopback sockets. The tests simulate the hub, which normally answers logins and SENDs.
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "tests end by panicking")]
 

@@ -1,4 +1,4 @@
-//! The liveness check of the gateway is answered by the threads that serve its clients.
+//! Tests that the gateway's liveness check fails while a reactor hangs.
 
 use std::time::Duration;
 
@@ -18,7 +18,8 @@ fn a_gateway_lives_only_while_every_reactor_turns(on: Reactor) {
         let pulse = rig.reactors.pulse.clone();
         let felt = |within| runtime.block_on(async { tokio::time::timeout(within, pulse.felt()).await.is_ok() });
         assert!(felt(DEADLINE), "{reactors} reactors turn");
-        // The reactor answers with an event, and blocks while it delivers that. It still answers checks that it takes together with the command.
+        // `StopAccept` makes the reactor report an event, and `hold_up` blocks it there. A check that arrives in the same batch as the command is
+        // still answered, so try several times.
         let held = rig.hold_up();
         rig.reactors.main.post_one(Command::StopAccept);
         assert!((0..30).any(|_| !felt(Duration::from_millis(300))), "one of {reactors} stands still");

@@ -1,4 +1,4 @@
-//! Real reactors. The test plays their hub.
+//! Test rig: runs real reactors, and lets the test act as their hub, which answers logins and SENDs.
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use wk_wire::{Connack, Sendack, Version, encode};
 /// Deadline for every wait in these tests. Only a broken gateway needs this long.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Usual settings, but connections do not linger for seconds, and timeouts are long enough for a slow test.
+/// Default settings, except that closing connections wait only briefly for the peer, and timeouts are long enough for a slow test.
 pub(crate) fn settings(on: Reactor) -> Settings {
     let patient_ms = 600_000;
     Settings {
@@ -35,7 +35,7 @@ pub(crate) fn settings(on: Reactor) -> Settings {
     }
 }
 
-/// Takes events for the test.
+/// Mock hub that collects the reactors' events for the test.
 #[derive(Debug)]
 struct Inbox(Arc<Mailbox<Event>>);
 
@@ -72,14 +72,14 @@ impl Rig {
         rig
     }
 
-    /// Without message ids.
+    /// Starts a reactor that accepts clients, but has no lease for message ids.
     pub(crate) fn bare(settings: Settings) -> Self {
         let rig = Self::build(settings, 1);
         rig.reactors.main.post_one(Command::Admit);
         rig
     }
 
-    /// Starts reactors with listeners, but accepts nothing.
+    /// Starts reactors with listeners that do not accept connections yet.
     pub(crate) fn closed(settings: Settings, reactors: u16) -> Self {
         let rig = Self::build(settings, reactors);
         rig.lease(3_600_000);
@@ -90,7 +90,7 @@ impl Rig {
         Self::attempt(settings, reactors).unwrap()
     }
 
-    /// Like [`Rig::closed`], without message ids. The start may fail.
+    /// Tries to start reactors that do not accept connections yet and have no message ids.
     pub(crate) fn attempt(settings: Settings, reactors: u16) -> Result<Self, StartError> {
         let came = Arc::new((Mutex::new(0), Condvar::new()));
         let signal = Arc::clone(&came);
@@ -128,7 +128,7 @@ impl Rig {
         self.renew(IdLease { first, end: first + (1 << 9) + 1 });
     }
 
-    /// Does what the gateway does after its lease was renewed.
+    /// Installs a lease and resumes waiting SENDs, as the real gateway does.
     fn renew(&self, lease: IdLease) {
         self.ids.renew(lease);
         self.reactors.subs.iter().for_each(|sub| sub.post_one(Command::Resume));
@@ -140,7 +140,7 @@ impl Rig {
         self.came.0.lock()
     }
 
-    /// True when there is an event for the hub, so that [`Rig::hold_up`] blocks a reactor.
+    /// True once a reactor has posted an event. After [`Rig::hold_up`], this means that the reactor is blocked.
     pub(crate) fn has_held_up(&self) -> bool {
         !self.inbox.is_empty()
     }
@@ -169,7 +169,7 @@ impl Rig {
         }
     }
 
-    /// True when there is no event that `pick` accepts. First wait for something that shows that the reactor has continued.
+    /// True when no event so far matches `pick`. It does not wait: the caller must first make sure that the reactor has processed the input.
     pub(crate) fn none(&self, pick: impl Fn(&Event) -> bool) -> bool {
         let mut waiting = self.waiting.lock();
         let mut batch = Vec::new();
@@ -178,7 +178,7 @@ impl Rig {
         !waiting.iter().any(pick)
     }
 
-    /// Waits for a condition that causes no event.
+    /// Polls until `done` returns true.
     pub(crate) fn until(&self, done: impl Fn() -> bool) {
         let deadline = Instant::now() + DEADLINE;
         while !done() {

@@ -1,4 +1,4 @@
-//! TLS clients that continue with another program.
+//! Tests that TLS connections survive a handover to a new gateway program.
 
 use std::io::Write;
 
@@ -36,7 +36,7 @@ fn sealed_clients_stay_through_several_programs(on: Reactor) {
     let mut stills = Vec::new();
     for pair in rigs.windows(2) {
         let (from, to) = (&pair[0], &pair[1]);
-        // Each has 3 MiB to read, and has sent half a record.
+        // Before the handover, each client gets 3 MiB to read, and sends half of a TLS record.
         let mut rests = Vec::new();
         for (client, ws, at) in &mut clients {
             from.write(*at, long.clone());
@@ -65,7 +65,7 @@ fn sealed_clients_stay_through_several_programs(on: Reactor) {
     drop(clients);
     for rig in rigs.into_iter().rev() {
         rig.stop();
-        // The previous program continues, and finds that its clients are gone.
+        // Let the reactors of the previous rig resume, so that this rig can be stopped next.
         stills.pop();
     }
 }
@@ -90,7 +90,7 @@ fn nothing_sealed_is_lost_or_sent_twice_when_it_is_called_off(on: Reactor) {
     });
     client.send(&[0x70]);
     assert_eq!(client.frame(), [0x80]);
-    // The keys of this session cannot be changed any more, so the client is told to connect again.
+    // After a handover attempt, the session no longer supports key updates. So the gateway closes the connection.
     client.socket.conn.refresh_traffic_keys().unwrap();
     client.send(&[0x70]);
     assert!(client.clean_rest().is_empty());

@@ -1,4 +1,4 @@
-//! TCP: binary frames, JSON-RPC, PROXY.
+//! Tests plain TCP connections: binary frames, JSON-RPC and PROXY headers.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -153,7 +153,7 @@ fn an_illegal_uid_is_refused_here_and_a_refusal_is_flushed_before_the_close(on: 
 
 fn a_client_that_finishes_first_still_gets_what_was_written(on: Reactor) {
     let rig = Rig::start(Settings { linger_ms: 60_000, ..settings(on) });
-    // A refusal by the gateway itself, in the round of the end of the stream or before it.
+    // The gateway itself refuses this login. It may read the end of the stream in the same round as the CONNECT, or later.
     let mut client = Client::connect(rig.tcp);
     client.send(&connect_version("a@b", 3));
     client.finish();
@@ -169,14 +169,14 @@ fn a_client_that_finishes_first_still_gets_what_was_written(on: Reactor) {
     assert_eq!(client.json()["id"], "d");
     assert!(client.clean_rest().is_empty());
     assert_eq!(rig.closed_reason(), CloseReason::ClientClosed);
-    // Output that was already in flight.
+    // Output that was already being sent arrives completely.
     let (mut client, login) = logged_in(&rig, "ann");
     rig.write(login.at, vec![0x50; 7 << 20]);
     client.bytes(1);
     client.finish();
     assert_eq!(client.clean_rest().len(), (7 << 20) - 1);
     assert_eq!(rig.closed_reason(), CloseReason::Peer);
-    // The server does not linger for clients that have closed their side. Otherwise this would take a minute.
+    // The server must not wait for clients that have already closed their side. Otherwise this call would take a minute.
     rig.stop();
 }
 
@@ -252,7 +252,7 @@ fn subscriptions_are_answered(on: Reactor) {
     let suback = |kind: u8, reason: u8| [0xb0, 8, 0, 0, 0, 1, b'c', kind, 0, reason];
     client.send(&sub(2));
     assert_eq!(client.frame(), suback(2, 23), "groups have members");
-    // A SUB of a data channel is answered when a push worker knows the subscription.
+    // A SUB of a data channel goes to the hub, which answers it after the push worker has received it.
     client.send(&sub(7));
     let (at, channel) = rig.wait(|event| match event {
         Event::Sub(event) => Some((event.at, event.sub.channel_id.clone())),

@@ -1,6 +1,7 @@
-//! Deadlines of connections. A limit is short where the test waits for it, and some seconds long where the test must be faster than the limit.
+//! Tests the timeouts of connections. A timeout is short if the test waits for it to expire. It is several seconds long if the test must act before
+//! it expires.
 //!
-//! The gateway checks a connection when the limit for its first bytes is over, and then at each next deadline.
+//! The gateway first checks a connection after `first_bytes_ms`, and then at each following deadline.
 
 use std::time::{Duration, Instant};
 
@@ -36,7 +37,7 @@ fn trickling_does_not_hold_a_connection(on: Reactor) {
     let start = Instant::now();
     let mut client = Client::connect(rig.ws);
     client.socket.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
-    // One byte per 50 ms never lets the short limit pass.
+    // With one byte every 50 ms, `first_bytes_ms` never expires. Only `handshake_ms` can close the connection.
     let mut bytes = UPGRADE.iter().cycle();
     let closed = loop {
         use std::io::{Read, Write};

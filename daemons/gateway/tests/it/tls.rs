@@ -1,4 +1,4 @@
-//! TLS: clients with correct, wrong, slow and missing TLS.
+//! Tests the TLS listeners with correct clients, invalid and slow handshakes, and clients without TLS.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -63,7 +63,7 @@ pub(crate) fn connect(addr: SocketAddr, version: &'static SupportedProtocolVersi
     Client::over(StreamOwned::new(session(version, &[]), Client::connect(addr).socket))
 }
 
-/// A client of the TLS port that is logged in, and its login.
+/// Connects to the TLS port and logs in. Returns the client and its login event.
 pub(crate) fn logged_in(rig: &Rig) -> (Client<Sealed>, wk_gateway::exchange::Login) {
     let mut client = connect(rig.tls, &TLS13);
     client.send(&connect_frame("ann"));
@@ -73,7 +73,8 @@ pub(crate) fn logged_in(rig: &Rig) -> (Client<Sealed>, wk_gateway::exchange::Log
     (client, login)
 }
 
-/// The first bytes of a client can be handed over. A handshake that has begun cannot: the handover waits for it, and no other handshake begins.
+/// In a handover to a new gateway program, a connection with an incomplete first record is passed on, but a handshake in progress cannot be. So the
+/// gateway waits for such handshakes, and delays new ones.
 fn handshakes_are_done_before_another_program_serves(on: Reactor) {
     let (from, to) = (Rig::start(settings(on)), Rig::start(settings(on)));
     let came = |bytes: usize| from.until(|| from.metrics.bytes_in.get() == bytes as u64);
@@ -87,7 +88,8 @@ fn handshakes_are_done_before_another_program_serves(on: Reactor) {
     let [mut quick, mut stuck] = [&TLS13, &TLS12].map(|version| connect(from.tls, version));
     all += quick.socket.conn.write_tls(&mut quick.socket.sock).unwrap();
     all += stuck.socket.conn.write_tls(&mut stuck.socket.sock).unwrap();
-    // An answer of the server shows that the handshake has begun. The count alone does not: it also has handshakes that `hold` turns away.
+    // Wait for the server's answer, which proves that the handshake has begun. The counter does not prove it, because it briefly includes handshakes
+    // that are being held back.
     assert!([&quick, &stuck].iter().all(|client| client.socket.sock.peek(&mut [0]).unwrap() == 1));
     assert_eq!(from.shared.handshakes.under_way(), 2);
     from.shared.handshakes.hold(true);
@@ -111,7 +113,7 @@ fn handshakes_are_done_before_another_program_serves(on: Reactor) {
         to.accept(&to.login());
         assert_eq!(client.frame()[0] >> 4, 2);
     }
-    // The client whose handshake did not continue has to connect again.
+    // The client whose handshake was stuck is disconnected.
     assert!(stuck.socket.sock.read_to_end(&mut Vec::new()).is_ok());
     drop((quick, stuck));
     to.stop();
@@ -147,7 +149,7 @@ fn who_is_sealed_stays_when_nothing_comes_of_it(on: Reactor) {
         other.frame();
         others.push((other, login.at.reactor));
     }
-    // The other reactor cannot stop, so there is no handover.
+    // Block the other reactor, so that it cannot stop and the handover is aborted.
     let held = rig.hold_up();
     others.last_mut().unwrap().0.send(&send_frame(1, b"busy"));
     rig.until(|| rig.has_held_up());
@@ -175,7 +177,7 @@ fn both_versions_chat_and_hear_the_end(on: Reactor) {
         rig.write(login.at, &b"\x50\x03abc"[..]);
         assert_eq!(client.frame(), b"\x50\x03abc");
         rig.post(login.at, Command::Close(login.at, CloseReason::Refused));
-        // The end of a TCP stream without a `close_notify` would be an error.
+        // This read fails if the stream ends without a `close_notify` alert.
         assert!(client.clean_rest().is_empty());
         assert_eq!(rig.closed_reason(), CloseReason::Refused);
     }
@@ -235,7 +237,7 @@ fn bad_handshakes_end_and_harm_nobody(on: Reactor) {
     let (mut good, _) = logged_in(&rig);
     let mut hello = Vec::new();
     session(&TLS13, &[]).write_tls(&mut hello).unwrap();
-    // No TLS, a message of another kind, half a hello, a hello without an answer to ours, nothing at all.
+    // The cases: plain HTTP, a wrong handshake message, half a ClientHello, a ClientHello with nothing after it, and no bytes at all.
     let kinds: [(&[u8], bool); 5] = [
         (b"GET / HTTP/1.1\r\n\r\n", true),
         (&[0x16, 3, 1, 0, 5, 9, 0, 0, 1, 7], true),
@@ -256,7 +258,7 @@ fn bad_handshakes_end_and_harm_nobody(on: Reactor) {
         assert_eq!(good.frame(), [0x80]);
     }
     rig.until(|| [CloseReason::Tls, CloseReason::Handshake].map(|reason| rig.metrics.closed.at(reason.index()).get()) == [2, 3]);
-    // A client that sends a byte now and then cannot keep its connection open either.
+    // A client that sends its handshake one byte at a time is also disconnected.
     let (start, mut slow) = (Instant::now(), Client::connect(rig.wss));
     slow.socket.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
     for byte in hello.iter().cycle() {
@@ -274,7 +276,7 @@ fn bad_handshakes_end_and_harm_nobody(on: Reactor) {
 
 fn many_handshakes_at_once_all_succeed(on: Reactor) {
     let rig = Rig::start(settings(on));
-    // All client hellos arrive before the first one is processed.
+    // Send all ClientHellos before any client continues its handshake.
     let mut clients: Vec<_> = (0..60).map(|n| connect(rig.tls, if n % 2 == 0 { &TLS12 } else { &TLS13 })).collect();
     for client in &mut clients {
         client.socket.conn.write_tls(&mut client.socket.sock).unwrap();
@@ -305,7 +307,7 @@ fn much_goes_both_ways(on: Reactor) {
     let mut acks = 0;
     let mut left = 40 * 300_000;
     while left > 0 || acks < 40 {
-        // Frames of the size that was written, or SENDACKs of 19 bytes.
+        // The output consists of the frames of 300,000 bytes written above, and of SENDACKs of 19 bytes.
         match client.bytes(1)[0] {
             0x50 => left -= client.bytes(299_999).len() + 1,
             _ => acks += client.bytes(18).len() / 18,

@@ -1,4 +1,4 @@
-//! WebSocket.
+//! Tests WebSocket connections.
 
 use wk_config::Reactor;
 use wk_gateway::config::Settings;
@@ -39,7 +39,8 @@ fn logged_in(rig: &Rig) -> (Client, Login) {
 fn one_frame_per_message_out_and_any_cut_in(on: Reactor) {
     let rig = Rig::start(settings(on));
     let (mut client, login) = logged_in(&rig);
-    // Several frames in one message, one frame over two messages, text opcode, fragments with a ping between.
+    // Send several protocol frames in one message, one frame split over two messages (the second with the text opcode), and a fragmented message with
+    // a PING between its fragments.
     let two = send_frame(3, b"split");
     let stream = [
         ws_frame(true, 2, &[send_frame(1, b"a"), send_frame(2, b"b")].concat()),
@@ -94,7 +95,7 @@ fn sees_close(client: &mut Client, status: u16) {
 
 fn every_end_is_said(on: Reactor) {
     let rig = Rig::start(settings(on));
-    // Unmasked; the output before it is not lost.
+    // An unmasked frame closes the connection, but earlier output is still sent.
     let (mut client, _) = logged_in(&rig);
     client.send(&[ws_frame(true, 9, b"hey"), vec![0x82, 0x01, 0x70]].concat());
     assert_eq!(client.ws(), (10, b"hey".to_vec()));
@@ -110,7 +111,7 @@ fn every_end_is_said(on: Reactor) {
     assert_eq!(rig.closed_reason(), CloseReason::Stopping);
     rig.wait(|e| matches!(e, Event::Drained(_)).then_some(()));
     rig.reactors.join();
-    // Silence, after the login and before it.
+    // An idle client is closed, both after and before its login.
     let rig = Rig::start(Settings { first_bytes_ms: 5_000, idle_ms: 1_000, ..settings(on) });
     let (mut client, _) = logged_in(&rig);
     sees_close(&mut client, 1000);
@@ -130,7 +131,7 @@ fn json_texts_end_with_their_message(on: Reactor) {
     let (opcode, text) = client.ws();
     assert_eq!(opcode, 1);
     assert_eq!(serde_json::from_slice::<serde_json::Value>(&text).unwrap()["id"], 7);
-    // An incomplete text is an error of its message only.
+    // An incomplete JSON text gets an error answer, but the connection stays open.
     client.send(&ws_frame(true, 1, br#"{"method":"ping","#));
     let answer = serde_json::from_slice::<serde_json::Value>(&client.ws().1).unwrap();
     assert_eq!(answer["error"]["code"], -32700);
@@ -146,7 +147,7 @@ fn json_texts_end_with_their_message(on: Reactor) {
 }
 
 fn a_silent_client_is_pinged_and_its_answers_keep_no_idle_connection(on: Reactor) {
-    // It lingers until the last answer has come.
+    // The long `linger_ms` keeps the socket open for the client's last PONG.
     let limits = Settings { first_bytes_ms: 5_000, ping_after_ms: 150, idle_ms: 7_000, linger_ms: 600_000, ..settings(on) };
     let rig = Rig::start(limits);
     let (start, mut pings) = (std::time::Instant::now(), 0);

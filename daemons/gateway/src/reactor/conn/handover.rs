@@ -1,5 +1,5 @@
-//! Serializes a connection for the program that replaces this one in the same process. Structs are taken apart field by field, so that a new field
-//! does not compile until it is handed over or left out on purpose.
+//! Serializes a connection for a handover, in which a new gateway program replaces this one in the same process. The code destructures each struct,
+//! so a new field causes a compile error until it is serialized or explicitly ignored.
 
 use wk_proto::gateway::v1 as pb;
 use wk_types::Bucket;
@@ -12,7 +12,7 @@ use crate::exchange::{At, Transport};
 use crate::reactor::ws;
 use crate::traffic::{Flow, Traffic};
 
-/// Stages by number. Other versions of this program use the same numbers, so new stages go to the end.
+/// A stage is serialized as its index in this array. Other releases use the same indexes, so add new stages at the end.
 const STAGES: [Stage; 8] =
     [Stage::Start, Stage::Upgrade, Stage::Detect, Stage::Login, Stage::Waiting, Stage::Open, Stage::Kicked, Stage::Ended];
 const STANDINGS: [Standing; 3] = [Standing::New, Standing::NoRoom, Standing::Known];
@@ -28,8 +28,8 @@ fn by_number<T: Copy>(all: &[T], number: u32) -> Option<T> {
 }
 
 impl Conn {
-    /// Serializes everything that a client would miss, except its TLS session. The output is already encrypted, so a connection with a session
-    /// looks like one without TLS.
+    /// Serializes the connection, except its TLS session. A connection that has a TLS session is recorded as plain TCP or WebSocket, because its
+    /// pending output is already encrypted. Restoring the session switches it back to TLS.
     pub(in crate::reactor) fn pack(&self) -> pb::ClientState {
         let Self {
             at,
@@ -103,7 +103,7 @@ impl Conn {
         }
     }
 
-    /// Restores a connection that is at `at` now. `None`: the state is invalid.
+    /// Restores a connection at its new location `at`. `None`: the state is invalid.
     pub(in crate::reactor) fn unpack(state: pb::ClientState, at: At) -> Option<Self> {
         let pb::ClientState {
             conn: _,
@@ -190,7 +190,7 @@ fn unpack_flow(state: Option<pb::FlowState>) -> Flow {
 mod tests {
     use super::*;
 
-    /// A new value does not compile here until it has a number.
+    /// If an enum gets a new variant, this test does not compile until the variant has a number.
     #[test]
     fn numbers_name_all_values() {
         let stage = |stage: Stage| match stage {

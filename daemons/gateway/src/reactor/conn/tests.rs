@@ -9,7 +9,7 @@ use wk_wire::{Setting, Sub, SubAction, encode};
 
 use super::*;
 
-/// A connection, with everything that it needs.
+/// A connection under test, with its context.
 struct Bench {
     conn: Conn,
     settings: Settings,
@@ -75,14 +75,14 @@ impl Bench {
         self.work(Conn::open);
     }
 
-    /// The connection continues in another program.
+    /// Serializes the connection and restores it, as in a handover to a new program.
     fn exchange(&mut self) {
         let state = self.conn.pack();
         self.conn = Conn::unpack(state.clone(), self.conn.at).unwrap();
         assert_eq!(self.conn.pack(), state);
     }
 
-    /// Payload numbers of the SENDs that were passed on, with the cost of each.
+    /// Returns the SENDs that were passed on: for each, the number at the start of its payload, and its cost.
     fn sends(&self) -> Vec<(u32, u32)> {
         let number = |send: &SendEvent| {
             let payload = item::Send::decode(&send.sent.body).unwrap().payload;
@@ -91,7 +91,7 @@ impl Bench {
         self.events.iter().filter_map(|e| if let Event::Send(send) = e { Some((number(send), send.sent.cost)) } else { None }).collect()
     }
 
-    /// Everything that is visible from outside, for comparison.
+    /// Returns the observable results, so that two runs can be compared.
     fn summary(&self) -> (Vec<String>, Vec<u8>, Option<End>, Stage) {
         (self.events.iter().map(|e| format!("{e:?}")).collect(), self.out.clone(), self.ended, self.conn.stage)
     }
@@ -142,7 +142,7 @@ fn json_send(number: u32) -> Vec<u8> {
     format!(r#"{{"method":"send","id":{number},"params":{{"channelId":"b","channelType":1,"payload":{bytes:?}}}}}"#).into_bytes()
 }
 
-/// One step of a client after its CONNECT.
+/// One step of a test after the client's CONNECT.
 #[derive(Debug, Clone)]
 enum Act {
     Send(usize),
@@ -152,7 +152,7 @@ enum Act {
     Foreign,
     /// The oldest open SEND is answered.
     Answer,
-    /// CONNACK is written, if it is not yet.
+    /// The CONNACK is written, unless that has already happened.
     Open,
 }
 
@@ -198,8 +198,8 @@ fn tight() -> Settings {
 }
 
 proptest! {
-    /// In whatever order the client sends, answers come and input is split: SENDs are passed on once, in order and within the limits, and every
-    /// PING is answered.
+    /// SENDs are passed on once, in order and within the limits, and every PING is answered. This holds for any order of frames and answers, and
+    /// however the input is split.
     #[test]
     fn sends_keep_their_order_and_their_bounds(acts in prop::collection::vec(act(), 0..120), cut in 1usize..200) {
         let mut bench = Bench::new(Transport::Tcp, tight());
@@ -289,7 +289,7 @@ proptest! {
     }
 }
 
-/// Everything that a client may send, in each encoding, over TCP and over WebSocket.
+/// Returns byte streams with the common kinds of client frames: binary and JSON-RPC, over TCP and over WebSocket.
 fn conversations() -> Vec<(Transport, Vec<u8>)> {
     let acts = [Act::Ping, Act::Send(9), Act::Recvack, Act::Sub, Act::Send(130), Act::Foreign, Act::Ping, Act::Send(4)];
     let frames = |version: u8| -> Vec<Vec<u8>> {
@@ -300,7 +300,7 @@ fn conversations() -> Vec<(Transport, Vec<u8>)> {
         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
         .to_vec();
     let texts = [JSON_CONNECT.to_vec(), br#"{"method":"ping","id":"a b"}"#.to_vec(), json_send(1), b" [] ".to_vec(), json_send(2)];
-    // Messages in two fragments, with a PING of their own between them.
+    // Splits each frame into two WebSocket fragments, with a WebSocket PING between them.
     let fragments = |opcode: u8, frames: &[Vec<u8>]| -> Vec<u8> {
         let cut = |frame: &Vec<u8>| {
             let (head, tail) = frame.split_at(frame.len() / 2);
@@ -318,7 +318,7 @@ fn conversations() -> Vec<(Transport, Vec<u8>)> {
     binary.chain(others).collect()
 }
 
-/// Events and output when another program continues after `cut` bytes.
+/// Feeds `stream` to a connection, with a handover after the first `cut` bytes. Returns the events and the output.
 fn heard(listener: Transport, stream: &[u8], cut: usize) -> (Vec<String>, Vec<u8>, Option<End>, Stage) {
     let mut bench = Bench::new(listener, Settings { sends_open_max: 2, ..Settings::default() });
     let (head, tail) = stream.split_at(cut);
@@ -334,7 +334,7 @@ fn heard(listener: Transport, stream: &[u8], cut: usize) -> (Vec<String>, Vec<u8
         bench.work(|conn, cx| conn.release(cost, cx));
         bench.exchange();
     }
-    // Ids, and message numbers that the gateway creates, differ from run to run.
+    // Compare only the payload and uid of a SEND, because message ids and generated message numbers differ from run to run.
     let plain = |event: &Event| match event {
         Event::Send(send) => {
             format!("{:?}", item::Send::decode(&send.sent.body).map(|item| (item.payload.to_vec(), item.uid.to_owned())).unwrap())
@@ -370,7 +370,7 @@ fn reading_stops_at_the_parked_bound_and_goes_on_after_answers() {
     assert_eq!(bench.sends().len(), 2);
 }
 
-/// The EVENT of `wukongimjssdk` 1.4, with this type.
+/// Encodes an EVENT of this type, as `wukongimjssdk` 1.4 sends it.
 fn client_event(kind: &str) -> Vec<u8> {
     let mut out = Vec::new();
     let event = wk_wire::Event { id: "", kind, timestamp: 0, data: br#"{"enabled":true}"# };
@@ -455,8 +455,8 @@ fn a_json_message_keeps_no_more_than_a_text_may_have() {
     assert!(String::from_utf8_lossy(&bench.out).contains("-32600"));
 }
 
-/// Runs the timers of an idle connection when they are due. Returns the output of each, and the number of seconds after which the connection
-/// ended.
+/// Fires the timers of an idle connection until it ends, and replies to each output with `answer`. Returns each output with its time, and the time of
+/// the end. Unit: s.
 fn idle(mut bench: Bench, answer: &[u8]) -> (Vec<(u64, Vec<u8>)>, u64) {
     let mut said = Vec::new();
     while bench.ended.is_none() {
@@ -471,7 +471,7 @@ fn idle(mut bench: Bench, answer: &[u8]) -> (Vec<(u64, Vec<u8>)>, u64) {
     (said, bench.now_ms / 1000)
 }
 
-/// Proxies close connections that are silent for a minute. But answers to PINGs do not keep an idle client longer than others.
+/// The PINGs stop proxies from closing an idle connection after a minute. The client's PONGs do not extend the gateway's own idle timeout.
 #[test]
 fn an_idle_websocket_is_pinged_twice_a_minute_and_closed_in_time() {
     let mut bench = upgraded();
@@ -487,7 +487,7 @@ fn an_idle_websocket_is_pinged_twice_a_minute_and_closed_in_time() {
     assert_eq!(idle(bench, b""), (Vec::new(), 180));
 }
 
-/// Like the keep-alive of .NET: an empty PONG from time to time, beside the answer to each PING.
+/// The client behaves like the keep-alive of .NET: it answers each PING, and also sends empty PONGs on its own.
 #[test]
 fn pongs_that_nothing_has_asked_for_keep_a_connection() {
     let mut bench = upgraded();
@@ -531,7 +531,7 @@ fn nothing_is_said_before_the_answer_to_connect() {
     bench.feed(JSON_CONNECT);
     bench.feed(b"}");
     assert_eq!((bench.out.len(), bench.ended), (0, Some(End::MALFORMED)));
-    // A complete text is answered after the CONNACK, even if it is bad.
+    // A complete text that is an invalid request gets its error answer after the CONNACK.
     let mut bench = Bench::new(Transport::Tcp, Settings::default());
     bench.feed(JSON_CONNECT);
     bench.feed(br#"{"method":"nope","id":3}"#);
@@ -542,7 +542,7 @@ fn nothing_is_said_before_the_answer_to_connect() {
 
 #[test]
 fn a_second_connect_is_told_so() {
-    // The first text may be a notification. It logs in, but the client gets no answer.
+    // A `connect` without an id is a notification: the client is logged in, but gets no answer.
     let mut bench = Bench::new(Transport::Tcp, Settings::default());
     bench.feed(br#"{"method":"connect","params":{"uid":"ann"}}"#);
     bench.open();
@@ -612,7 +612,7 @@ fn what_a_connection_carries_is_counted_from_its_login() {
     });
     frames.sort_unstable();
     assert_eq!(bench.conn.traffic.received, received(&frames));
-    // CONNACK, PONG, SENDACK, RECV.
+    // The four packets are CONNACK, PONG, SENDACK and RECV.
     assert_eq!(bench.conn.traffic.sent, Flow { msgs: 1, packets: 4, msg_bytes: 7, packet_bytes: 11 });
 }
 

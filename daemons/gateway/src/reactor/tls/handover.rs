@@ -1,4 +1,5 @@
-//! Hands TLS sessions over to another program in this process. rustls exports their keys, and [`Records`] handles their records from then on.
+//! Hands TLS sessions over to a new gateway program in the same process. rustls exports their keys, and from then on [`Records`] encrypts and
+//! decrypts their records.
 
 use bytes::Bytes;
 use wk_proto::gateway::v1 as pb;
@@ -12,8 +13,8 @@ use crate::reactor::slot::Slot;
 use crate::reactor::ws;
 
 impl Reactor {
-    /// Encrypts the remaining output of TLS connections, so that any program can send it, and detaches their sessions from rustls. A client whose
-    /// session cannot be detached, as during a handshake, is told to connect again. Returns the number of these clients.
+    /// Encrypts the pending output of all TLS connections, so that the new program can send it without the session. Then detaches the sessions from
+    /// rustls. If that is impossible, for example during a handshake, the connection is closed. Returns the number of closed connections.
     pub(in crate::reactor) fn end_sealed(&mut self) -> usize {
         let sealed = self.slots.iter().filter(|(_, slot)| slot.conn.tls.is_some());
         let sealed: Vec<(usize, bool)> = sealed.map(|(index, slot)| (index, slot.ending.is_none())).collect();
@@ -34,21 +35,21 @@ impl Reactor {
 }
 
 impl Slot {
-    /// Encrypts the output, and keeps it for the next send. A session that cannot do this is dropped.
+    /// Encrypts the output, and keeps it for the next send. If encryption fails, the session is dropped.
     fn seal_ahead(&mut self) {
         let clear = std::mem::take(&mut self.out);
         self.conn.tls.take_if(|tls| !wk_lifecycle::guarded(|| tls.seal_ahead(&clear)).unwrap_or(false));
     }
 
-    /// Detaches the session from rustls. Returns false if the connection has no session any more.
+    /// Detaches the session from rustls. Returns false if that fails; the session is then dropped.
     fn let_session_go(&mut self) -> bool {
         let tls = self.conn.tls.take();
         self.conn.tls = wk_lifecycle::guarded(|| tls?.without_rustls()).ok().flatten().map(Box::new);
         self.conn.tls.is_some()
     }
 
-    /// Serializes the session unless the connection is ending, and appends the encrypted closing records to `output`. A program that cannot continue with the
-    /// session sends these records and closes the connection.
+    /// Serializes the TLS session, unless the connection is ending. Also appends encrypted records to `output` that close the connection. They are a
+    /// fallback: the new program sends them only if it cannot restore the session.
     pub(in crate::reactor) fn pack_session(&self, output: &mut Vec<u8>) -> Option<pb::TlsState> {
         let tls = self.conn.tls.as_ref().filter(|_| self.ending.is_none())?;
         let mut last_words = Vec::new();
@@ -60,7 +61,7 @@ impl Slot {
 }
 
 impl Conn {
-    /// Restores the TLS session and moves `output` into it. Returns false if there is no session, or if this program does not know its kind.
+    /// Restores the TLS session and moves `output` into it. Returns false if there is no session, or if this program does not support its cipher.
     pub(in crate::reactor) fn resume(&mut self, session: Option<&pb::TlsState>, output: &mut Vec<u8>) -> bool {
         let Some(tls) = session.and_then(|session| Tls::unpack(session, output)) else { return false };
         self.listener = if self.listener.is_ws() { Transport::Wss } else { Transport::Tls };
@@ -91,8 +92,8 @@ impl Tls {
         Some(Self { session: Session::Ours(records), ..self })
     }
 
-    /// Serializes the session without its waiting output, and appends the encrypted closing records to `output`. A program that continues with the session
-    /// removes these records, and any other program sends them. So no record number is used twice.
+    /// Serializes the session, without its pending output. Also appends `last_words` and a `close_notify` alert to `output`, encrypted. If the new
+    /// program can restore the session, it discards these closing records. Otherwise it sends them. In both cases no record number is sent twice.
     pub(super) fn pack(&self, last_words: &[u8], output: &mut Vec<u8>) -> Option<pb::TlsState> {
         let Session::Ours(records) = &self.session else { return None };
         let (before, mut closing) = (output.len(), records.clone());
@@ -103,8 +104,8 @@ impl Tls {
         Some(pb::TlsState { input: Bytes::copy_from_slice(&self.input), closing_bytes, ..records.pack() })
     }
 
-    /// Restores a session of another program, with its output. `None`: this program does not know the session, and the output ends with the
-    /// closing records.
+    /// Restores a session from the previous program, and moves `output` into it without the closing records. Returns `None` if this program does not
+    /// support the session. Then `output` is unchanged.
     pub(super) fn unpack(state: &pb::TlsState, output: &mut Vec<u8>) -> Option<Self> {
         let session = Session::Ours(Box::new(Records::unpack(state)?));
         output.truncate(output.len().checked_sub(usize::try_from(state.closing_bytes).ok()?)?);

@@ -15,7 +15,7 @@ use wk_tls::{Certificates, Files};
 use super::*;
 use crate::exchange::Handshakes;
 
-/// Settings of a server, and of clients with this version.
+/// TLS settings of a server, and the root certificate that its clients trust.
 struct World {
     secure: Secure,
     roots: RootCertStore,
@@ -38,7 +38,7 @@ impl World {
         self.client_with(default_provider(), version)
     }
 
-    /// A client that knows a single cipher suite.
+    /// Creates a client that supports only this cipher suite.
     fn client_of(&self, suite: SupportedCipherSuite) -> ClientConnection {
         self.client_with(CryptoProvider { cipher_suites: vec![suite], ..default_provider() }, suite.version())
     }
@@ -54,7 +54,8 @@ impl World {
     }
 }
 
-/// Exchanges the bytes of both sides, in pieces of `cut` bytes, until both are silent. Returns what the server received.
+/// Passes bytes between client and server until neither has anything to send. The server gets them in pieces of `cut` bytes. Returns the plaintext
+/// that the server received.
 fn talk(client: &mut ClientConnection, server: &mut Tls, cut: usize) -> Result<Vec<u8>, End> {
     let (mut heard, mut shared) = (Vec::new(), Vec::new());
     loop {
@@ -76,13 +77,13 @@ fn talk(client: &mut ClientConnection, server: &mut Tls, cut: usize) -> Result<V
     }
 }
 
-/// Lets the client open these bytes, and returns its plaintext.
+/// Lets the client decrypt these bytes, and returns the plaintext.
 fn hear(client: &mut ClientConnection, mut bytes: &[u8]) -> Vec<u8> {
     let mut clear = Vec::new();
     while !bytes.is_empty() {
         client.read_tls(&mut bytes).unwrap();
         client.process_new_packets().unwrap();
-        // An error means that there is no more for now.
+        // Ignore the error: it only means that no more plaintext is available yet.
         drop(client.reader().read_to_end(&mut clear));
     }
     clear
@@ -115,7 +116,7 @@ fn sealed_by(client: &mut ClientConnection) -> Vec<u8> {
     sent
 }
 
-/// The session, after it was handed over to the next program.
+/// Serializes the session and restores it, as in a handover to a new program.
 fn exchanged(server: Tls) -> Tls {
     let server = server.without_rustls().unwrap();
     let mut output = server.waiting().to_vec();
@@ -125,7 +126,7 @@ fn exchanged(server: Tls) -> Tls {
     next
 }
 
-/// A client, and a server that has got the session from another program.
+/// Returns a connected client and server. The server's session has gone through one handover.
 fn after_an_exchange(world: &World, version: &'static SupportedProtocolVersion) -> (ClientConnection, Tls) {
     let (mut client, mut server) = (world.client(version), world.server());
     talk(&mut client, &mut server, usize::MAX).unwrap();
@@ -144,7 +145,7 @@ fn a_session_goes_on_in_other_programs_wherever_it_is_cut() {
         while cut <= len {
             let (mut client, mut server) = (world.client_of(suite), world.server());
             talk(&mut client, &mut server, usize::MAX).unwrap();
-            // The first program takes the session from rustls, each other one from the program before.
+            // Three handovers: the first one detaches the session from rustls, and the others pass on the detached session.
             for _ in 0..3 {
                 client.writer().write_all(b"how ").unwrap();
                 client.writer().write_all(b"are you?").unwrap();
@@ -189,7 +190,7 @@ fn an_exchanged_session_carries_much_and_ends_as_others() {
         let sealed = server.seal(b"last words").unwrap();
         assert_eq!(hear(&mut client, &sealed), b"last words");
         assert!(client.process_new_packets().unwrap().peer_has_closed() && !server.wants_send());
-        // A program that does not know the session sends the closing records.
+        // A program that does not support the session's cipher sends the closing records.
         let (mut client, mut server) = after_an_exchange(&world, version);
         assert!(server.seal_ahead(b"one, "));
         let mut output = server.waiting().to_vec();
@@ -242,7 +243,7 @@ fn an_exchanged_session_takes_no_changed_byte() {
             let result = server.receive(&changed, &mut Vec::new(), |clear| panic!("{clear:?} was taken, byte {at} is another"));
             let answer = server.seal(&[]).unwrap();
             match result {
-                // The record seems to be longer.
+                // The changed byte has increased the record length, so the server waits for more bytes.
                 Ok(()) => assert!(answer.is_empty()),
                 Err(end) => {
                     assert_eq!((end, answer.is_empty()), (End::TLS, false));
@@ -276,11 +277,11 @@ fn garbage_is_answered_with_an_alert_and_bounded() {
     for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0x16, 3, 1, 0, 5, 9, 0, 0, 1, 7], &[0x17, 3, 3, 0, 1, 0]] {
         let mut server = world.server();
         assert_eq!(server.receive(garbage, &mut shared, |_| Ok(())), Err(End::TLS));
-        // Type alert, level fatal.
+        // The record type is alert (21), and the level is fatal (2).
         let alert = server.seal(&[]).unwrap();
         assert_eq!((alert[0], alert[5]), (21, 2), "{garbage:?}");
     }
-    // A first message that never ends: 64 records of the largest size.
+    // Send a first handshake message that never ends, in up to 64 records of the largest size.
     let mut server = world.server();
     let record = |first: bool| {
         let head: &[u8] = if first { &[1, 0, 0xff, 0xff] } else { &[] };
@@ -293,7 +294,7 @@ fn garbage_is_answered_with_an_alert_and_bounded() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    /// Whatever a client does with its bytes, the result is an error or silence: no panic, and no plaintext that was not sent.
+    /// If a client changes any of its bytes, the server returns an error or waits. It never panics, and never returns plaintext that was not sent.
     #[test]
     fn a_changed_byte_breaks_one_session_only(at in 0usize..4000, with in any::<u8>(), cut in 1usize..600, tls13 in any::<bool>()) {
         thread_local!(static WORLD: World = World::new());

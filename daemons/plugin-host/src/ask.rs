@@ -1,4 +1,5 @@
-//! `Send`: plugins see each message before it is stored, one plugin after another. They can change or refuse it (`docs/protocol/plugins.md` §7.2).
+//! `Send` hook: plugins see each message before it is stored, one plugin after another. They can change or refuse it
+//! (`docs/protocol/plugins.md` §7.2). A channel worker sends a *question* for each message, and waits for the answer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,18 +21,18 @@ use crate::lanes::Lanes;
 use crate::limits::HOOK_MARGIN;
 use crate::registry::Method;
 
-/// Reason by which a plugin allows a message.
+/// Reason code with which a plugin allows a message.
 const PASSES: u8 = Reason::SUCCESS.0;
-/// Reason of plugins whose kit does not have this field yet. It also allows the message.
+/// Reason code that also allows a message. Plugins that were built with an older kit return it, because that kit has no `reason` field.
 const PASSES_TOO: u8 = 0;
 
-/// Questions of channel workers about messages, and the links for the answers. Cheap to clone.
+/// Handles the questions from channel workers, and sends the answers back. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Questions {
     pub(crate) host: Host,
     pub(crate) channels: LinkSet,
     pub(crate) verdicts: Verdicts,
-    /// Waiting questions of each client connection, so that plugins see its messages in order.
+    /// Queue of questions for each client connection, so that plugins see the messages of a connection in order.
     lanes: Arc<Lanes<ConnId, (Asker, Bytes)>>,
 }
 
@@ -45,7 +46,7 @@ impl Questions {
         let Ok((asker, ask)) = Asker::of(worker, item) else { return false };
         let conn = ask.conn;
         if conn.is_none() {
-            // Plugins do not see messages of backends, because backends have their own rules.
+            // A message without a connection comes from a backend, through the HTTP API. Plugins do not check such messages.
             self.verdicts.tell(&self.channels, asker, Answer::Allow);
         } else if let Some(first) = self.lanes.begin(conn, (asker, item.body.clone())) {
             let questions = self.clone();
@@ -97,7 +98,7 @@ async fn judge(host: &Host, ask: &Ask<'_>) -> Judged {
     let mut changed = false;
     for callee in callees {
         match see(host, &callee, packet(ask, payload.clone()), until.min(Instant::now() + config.timeout)).await {
-            // An empty payload means that the plugin leaves the message unchanged. The protocol cannot express an empty one.
+            // An empty payload in the answer means "unchanged". So a plugin cannot change a payload to an empty one.
             Some((PASSES | PASSES_TOO, left)) if left.is_empty() || left == payload => {}
             Some((PASSES | PASSES_TOO, left)) => (payload, changed) = (left, true),
             None if config.fail_open && !config.required.contains(&callee.no) => {}
@@ -115,10 +116,10 @@ fn note(ask: &Ask<'_>, plugin: &str) {
     trace::refused(ask.message.message_id, || Some(Whose { by: plugin.to_owned(), ..Whose::default() }));
 }
 
-/// Shows the message to one plugin, and returns its reason and its payload. `None`: the plugin has failed, or was not asked. It is not asked if no
-/// time is left, or if it has failed too often.
+/// Calls one plugin, and returns the reason code and payload from its answer. `None`: the call failed, or was skipped because no time is left or the
+/// plugin's circuit breaker is open.
 async fn see(host: &Host, callee: &Callee, packet: kit::SendPacket, until: Instant) -> Option<(u8, Bytes)> {
-    // If earlier plugins have used up the time, this one is not asked, and this does not count as its failure.
+    // If earlier plugins have used up the time, skip this plugin without counting a failure for it.
     let admitted = until > Instant::now() && host.registry().get_mut(&callee.no).is_some_and(|plugin| plugin.breaker.admit(Instant::now()));
     if !admitted {
         return None;

@@ -1,4 +1,5 @@
-//! Users for whom plugins answer. The cluster stores these bindings. This module has a copy, which tells the push workers who these users are.
+//! A *binding* lets a plugin answer the messages to a user. The cluster stores the bindings. This module keeps a copy, from which the push workers
+//! learn which users are bound.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,12 +20,12 @@ pub(crate) struct Bindings {
     current: watch::Sender<(u64, Arc<Bound>)>,
     /// Newest version that all push workers have.
     told: watch::Sender<u64>,
-    /// Held while rows are read, so that older rows cannot replace newer ones.
+    /// Held during a load, so that an older result cannot overwrite a newer one.
     loading: Mutex<()>,
 }
 
 impl Bindings {
-    /// Reads all rows and returns the version of the copy.
+    /// Loads all bindings from the cluster, and returns the new version of the copy.
     ///
     /// # Errors
     /// [`CallError`]. Then the copy is unchanged.

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Number of recent calls that count.
+/// Number of recent calls over which the failure rate is measured.
 const LAST: u32 = 20;
-/// Number of calls that are needed for a decision.
+/// Minimum number of calls before the breaker can open.
 const LEAST: u32 = 10;
 /// First pause. It doubles after each failed trial call, up to [`PAUSE_MAX`].
 const PAUSE: Duration = Duration::from_secs(5);
@@ -18,7 +18,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 pub(crate) struct Breaker {
     /// Results of the recent calls as bits, the newest in the lowest bit. 1: failed.
     outcomes: u32,
-    /// Number of results.
+    /// Number of results in `outcomes`.
     calls: u32,
     pause: Option<Pause>,
 }
@@ -63,7 +63,7 @@ impl Breaker {
         }
     }
 
-    /// True while the plugin is not called.
+    /// True while the breaker is open, which means that calls to the plugin are paused.
     pub(crate) fn pauses(&self) -> bool {
         self.pause.is_some()
     }

@@ -105,7 +105,8 @@ impl Host {
         answer
     }
 
-    /// Returns the plugin if it can be called. Waits while it is warming up. Used for calls whose answer a user waits for.
+    /// Returns the plugin if it can be called. Waits only if the plugin is warming up after its start, and fails at once in all other cases. Used
+    /// when a user is waiting for the answer.
     pub(crate) async fn callee(&self, no: &str) -> Result<Callee, Absent> {
         let mut changes = self.changes();
         loop {

@@ -34,24 +34,24 @@ pub(crate) enum CallError {
     Unreadable,
 }
 
-/// Creates request numbers. An answer may arrive on a later connection than its request, and plugins may outlive the host. So a number is never
-/// reused, not even after a restart of the host.
+/// Creates request ids. An answer may arrive on a later connection than its request, and plugins may outlive the host. So an id is never reused, not
+/// even after a restart of the host.
 #[derive(Debug)]
 pub(crate) struct RequestIds(AtomicU64);
 
 impl RequestIds {
-    /// Begins above all numbers that earlier runs may have used.
+    /// Derives the first id from the current time, so that it is above all ids of earlier runs.
     pub(crate) fn new(unix_ms: i64) -> Self {
         Self(AtomicU64::new(u64::try_from(unix_ms).unwrap_or(0) << 20))
     }
 
-    /// Returns a number that was never used before.
+    /// Returns an id that was never used before.
     pub(crate) fn next(&self) -> u64 {
         self.0.fetch_add(1, Ordering::Relaxed)
     }
 }
 
-/// A connection. Cheap to clone. Clones are equal.
+/// A connection to a plugin. Cheap to clone. Two values are equal if they are clones of the same connection.
 #[derive(Debug, Clone)]
 pub(crate) struct Conn {
     inner: Arc<Inner>,
@@ -63,7 +63,7 @@ struct Inner {
     pid: Option<u32>,
     ids: Arc<RequestIds>,
     outbox: Outbox,
-    /// Calls in flight, by request number.
+    /// Calls in flight, by request id.
     waiting: Mutex<HashMap<u64, oneshot::Sender<Result<Bytes, CallError>>>>,
     ended: CancellationToken,
 }

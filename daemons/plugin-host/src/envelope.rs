@@ -16,7 +16,7 @@ impl Status {
     pub(crate) const NOT_FOUND: Self = Self(2);
 }
 
-/// Decoded content of a frame. Each side numbers its own requests. An answer has the number of its request.
+/// Decoded content of a frame. Each side chooses the ids of its own requests. An answer has the same id as its request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Envelope {
     /// First frame of a plugin. `uid` identifies the plugin, such as `wk.plugin.assistant` (`plugin_no` in the API).

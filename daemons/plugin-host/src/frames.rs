@@ -31,9 +31,9 @@ pub(crate) enum Frame {
 /// The peer does not use this protocol, or a frame is too large. The connection cannot be read any further.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Broken {
-    #[error("these bytes begin no frame")]
+    #[error("a frame does not start with the magic bytes")]
     Magic,
-    #[error("a frame of {len} bytes, {max} are allowed")]
+    #[error("a frame has {len} bytes, but the limit is {max}")]
     TooLong { len: usize, max: usize },
 }
 

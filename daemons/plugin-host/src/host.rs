@@ -178,7 +178,7 @@ impl Host {
         self.inner.changes.send_modify(|version| *version += 1);
     }
 
-    /// Registers a plugin. Each new connection does this. It must be fast, because the kit does not repeat the request.
+    /// Registers a plugin. Plugins request this on each new connection. It must be fast, because the Go kit does not retry after a timeout.
     pub(crate) fn register(&self, conn: &Conn, caller: &str, mut info: kit::PluginInfo) -> Result<Bytes, Refused> {
         info.no = info.no.trim().to_owned();
         if let Some(why) = refuse_number(&info.no) {
@@ -225,14 +225,15 @@ impl Host {
         self.changed();
     }
 
-    /// Whether a program may run. It may not if the operator has disabled its plugin. `no`: its `plugin_no`, if known; `file`: name of its file.
+    /// False if the operator has disabled the plugin of this program. `no` is its `plugin_no`, if known. Otherwise the plugin is found by `file`, the
+    /// name of the program's file.
     pub(crate) fn may_run(&self, no: Option<&str>, file: &str) -> bool {
         let is_it = |record: &Record| no.map_or(record.name == file, |no| record.no == no);
         self.registry().all().all(|plugin| plugin.record.enabled || !is_it(&plugin.record))
     }
 
-    /// Prepares a process, and its child processes, for their end. They get no new calls, may finish the calls in flight, and are then asked to stop.
-    /// Returns whether any of them has received this request.
+    /// Prepares a plugin process and its child processes for shutdown. They get no new calls, may finish the calls in flight, and then get a `/stop`
+    /// request. Returns true if at least one of them has answered that request or disconnected.
     pub(crate) async fn retire(&self, pid: u32) -> bool {
         let conns = self.registry().retire(|of| of == pid || leader(of) == Some(pid));
         self.changed();
@@ -245,7 +246,7 @@ impl Host {
         heard
     }
 
-    /// Records that the journal keeps messages for the plugin, so that it gets every message stored from now on.
+    /// Records that the plugin has a cursor in the journal, so it will get every message that is stored from now on.
     pub(crate) fn follows(&self, no: &str) {
         if let Some(plugin) = self.registry().get_mut(no) {
             plugin.follows = true;
@@ -298,7 +299,7 @@ impl Host {
         self.inner.tasks.wait().await;
     }
 
-    /// Asks the process of a plugin to stop. Returns when it has answered or disconnected, or at once if there is none.
+    /// Asks the process of a plugin to stop. Returns when it has answered or disconnected, or at once if the plugin is not connected.
     pub(crate) async fn stop(&self, no: &str) -> Result<(), CallError> {
         let Some(conn) = self.registry().get(no).and_then(|plugin| plugin.connected().cloned()) else { return Ok(()) };
         match conn.call("/stop", Bytes::new(), Instant::now() + STOP_WITHIN).await {
@@ -348,7 +349,7 @@ impl Host {
         tokio::task::spawn_blocking(write).await.map_err(io::Error::other)?
     }
 
-    /// Returns the plugins for operators. `only`: `plugin_no` or file name of a plugin, or empty for all.
+    /// Lists the plugins for operators. If `only` is not empty, lists only the plugin with this `plugin_no` or file name.
     pub(crate) fn list(&self, only: &str) -> Vec<pb::Plugin> {
         let registry = self.registry();
         let mut plugins: Vec<_> = registry.all().map(crate::rpc::shown).collect();
@@ -359,8 +360,8 @@ impl Host {
     }
 }
 
-/// Returns the configuration that a plugin gets when it registers. `None`: it keeps its defaults. Values that do not fit their fields are left out,
-/// because a single one would make the plugin ignore all values.
+/// Returns the configuration to send to a plugin when it registers. `None`: the plugin keeps its defaults. Values of the wrong type are omitted,
+/// because a single one would make the plugin ignore the whole configuration.
 fn pushed_at_start(record: &Record) -> Option<Settings> {
     let (values, misfits) = settings::pushed(record.config.as_ref()?, &record.template);
     for misfit in misfits {

@@ -5,7 +5,7 @@ use std::hash::Hash;
 
 use parking_lot::Mutex;
 
-/// Waiting work, for each key that a task is working on.
+/// One queue of waiting work for each key. A key has an entry only while a task is working on it.
 #[derive(Debug)]
 pub(crate) struct Lanes<K, T> {
     waiting: Mutex<HashMap<K, VecDeque<T>>>,
@@ -18,7 +18,8 @@ impl<K, T> Default for Lanes<K, T> {
 }
 
 impl<K: Hash + Eq, T> Lanes<K, T> {
-    /// Adds work. `None`: another task will do it. `Some`: the caller must do this work, and then all work that [`Lanes::next`] returns.
+    /// Adds work for a key. Returns `None` if a task is already working on this key: the work is then queued. Otherwise returns the work. The caller
+    /// must then do it, and call [`Lanes::next`] until the queue is empty.
     pub(crate) fn begin(&self, key: K, work: T) -> Option<T> {
         let mut waiting = self.waiting.lock();
         if let Some(lane) = waiting.get_mut(&key) {

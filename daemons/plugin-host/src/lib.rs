@@ -7,16 +7,16 @@
 //!   [`outbox`] has the frames to be sent.
 //! - *Plugins*: [`registry`] decides which connection gets calls, [`record`] stores data across restarts, [`settings`] is the configuration of
 //!   plugins, [`host`] is the shared state. [`programs`] manages files and processes.
-//! - *Calls*: [`ask`] shows messages to plugins before they are stored, and [`persist`] afterwards. [`receive`] passes messages to the plugins that
-//!   answer for their receivers, and [`bindings`] has these users. [`route`] forwards HTTP requests. [`calls`] finds the plugin and keeps statistics,
-//!   [`breaker`] pauses failing plugins, [`lanes`] keeps the order, [`pace`] limits the rate.
-//! - *Interfaces*: [`links`] to workers, [`rpc`] for the api and operators, [`operate`] for messages that plugins have not accepted, [`requests`] for
-//!   requests of plugins, which [`node_api`] answers.
+//! - *Calls*: [`ask`] passes messages to plugins before they are stored, and [`persist`] afterwards. [`bindings`] lists the users for whom plugins
+//!   answer, and [`receive`] passes the messages for these users to their plugins. [`route`] forwards HTTP requests. [`calls`] finds the plugin and
+//!   keeps statistics, [`breaker`] pauses failing plugins, [`lanes`] keeps calls in order, and [`pace`] limits the rate.
+//! - *Interfaces*: [`links`] connects to the workers, and [`rpc`] serves the api and operators. [`operate`] lets operators manage messages that
+//!   plugins have not accepted. [`requests`] handles requests from plugins, mostly by calling the HTTP API through [`node_api`].
 //!
 //! Invariants
-//! - Plugins are not trusted to answer. Each wait for them has a limit and a deadline, and holds no lock.
+//! - A plugin may never answer. So the number of calls to it is limited, each call has a deadline, and no lock is held during a call.
 //! - Heartbeats are answered before anything else. If the host delayed them for a second, it would lose all plugins at once.
-//! - An answer reaches its own call or none, because request numbers are never reused.
+//! - An answer never reaches the wrong call, because request ids are never reused.
 
 mod ask;
 mod bindings;

@@ -2,52 +2,52 @@
 
 use std::time::Duration;
 
-/// Maximum size of the frames that wait for one plugin. Further frames are refused. Unit: bytes.
+/// Maximum total size of the frames that are queued for one plugin. Further frames are refused. Unit: bytes.
 pub(crate) const OUTBOX_BYTES: usize = 32 << 20;
-/// Maximum size of several small frames that are written together. Unit: bytes.
+/// Small frames are combined into one write of at most this size. Unit: bytes.
 pub(crate) const WRITE_BYTES: usize = 64 << 10;
 /// Buffer space for each read from a plugin. Unit: bytes.
 pub(crate) const READ_BYTES: usize = 16 << 10;
-/// If a plugin reads nothing for this time, it has hung.
+/// If a write to a plugin blocks for this time, the plugin counts as hung.
 pub(crate) const WRITE_WITHIN: Duration = Duration::from_secs(5);
 
-/// Maximum number of calls in flight for one plugin. Further calls are refused. The Go kit drops everything above 10,240.
+/// Maximum number of calls in flight for one plugin. Further calls are refused. The Go kit would drop calls if it had more than 10,240.
 pub(crate) const CALLS_MAX: usize = 1024;
 /// Maximum number of requests of one plugin that are handled at the same time.
 pub(crate) const REQUESTS_RUNNING: usize = 256;
-/// Maximum number of further requests that wait. More are refused.
+/// Maximum number of requests of one plugin that wait to be handled. Further requests are refused.
 pub(crate) const REQUESTS_WAITING: usize = 1024;
 
-/// A connection must register within this time, or it is closed. The Go kit sometimes does not finish its own start, and begins again on the next
-/// connection.
+/// A connection is closed if the plugin does not register on it within this time. The Go kit sometimes gets stuck during its start, and starts again
+/// when it reconnects.
 pub(crate) const REGISTER_WITHIN: Duration = Duration::from_secs(5);
-/// Maximum number of connections of one plugin that are closed within [`CLOSE_WINDOW`] because they did not register. Further ones stay open, so that
-/// a plugin that never registers does not reconnect forever.
+/// Within [`CLOSE_WINDOW`], at most this many connections of one plugin are closed for not registering. Further ones stay open, so that a plugin that
+/// never registers does not reconnect forever.
 pub(crate) const CLOSES_MAX: usize = 5;
 /// See [`CLOSES_MAX`].
 pub(crate) const CLOSE_WINDOW: Duration = Duration::from_secs(60);
 /// After this time without data from a plugin, the host sends it a probe.
 pub(crate) const SILENCE: Duration = Duration::from_secs(5);
-/// If no data arrives within this time after the probe, the plugin has hung.
+/// If no data arrives within this time after the probe, the plugin counts as hung.
 pub(crate) const PROBE_WITHIN: Duration = Duration::from_secs(15);
 
-/// Maximum length of a `plugin_no`. It is used as a folder name and in URLs. With the prefix `plugin:` it is also the key of dead letters, which has
-/// at most 64 bytes. Unit: bytes.
+/// Maximum length of a `plugin_no`, the id of a plugin. It is used as a folder name and in URLs. With the prefix `plugin:` it is also the key of the
+/// plugin's dead letters, and that key is limited to 64 bytes. Unit: bytes.
 pub(crate) const NUMBER_BYTES_MAX: usize = 57;
 /// Longest socket path that all plugins can use. Unit: bytes.
 pub(crate) const SOCKET_PATH_BYTES_MAX: usize = 100;
 
-/// Time that workers get to read the last messages when the host stops.
+/// Time that workers get to receive the last items on their links when the host stops.
 pub(crate) const LINK_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Deadline of an HTTP request to a plugin's route.
 pub(crate) const ROUTE_WITHIN: Duration = Duration::from_secs(5);
-/// Deadline of a batch of stored messages.
+/// Time in which a plugin must answer a batch of stored messages.
 pub(crate) const PERSIST_WITHIN: Duration = Duration::from_secs(15);
-/// Time after which a plugin that cannot be called counts as away. Its stored messages are then offered again later.
+/// Longest wait for an unavailable plugin to take a batch of stored messages. After it the attempt fails, and the batch is retried later.
 pub(crate) const PERSIST_AWAY_AFTER: Duration = Duration::from_secs(60);
-/// Number of refusals after which a stored message becomes a dead letter, if the plugin accepts other messages.
+/// Number of refusals after which a stored message becomes a dead letter. This applies only if the plugin accepts other messages.
 pub(crate) const PERSIST_TRIES: u32 = 5;
-/// Stored messages wait this long for a plugin that accepts none.
+/// If a plugin accepts no stored messages at all, they are kept for it for this time.
 pub(crate) const PERSIST_KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// Time limit for counting the messages that wait for a plugin. After it, operators see the previous number.
 pub(crate) const WAITING_WITHIN: Duration = Duration::from_millis(500);
@@ -64,18 +64,18 @@ pub(crate) const BINDINGS_PAGE: u32 = 1000;
 pub(crate) const BOUND_USERS: usize = 1000;
 /// Maximum time that a request waits until all push workers know a changed binding.
 pub(crate) const REBOUND_WITHIN: Duration = Duration::from_secs(2);
-/// Messages older than this are not passed to the plugin of their receiver.
+/// A message to a user who is bound to a plugin is dropped if the plugin is not available within this time.
 pub(crate) const RECEIVE_WITHIN: Duration = Duration::from_secs(30);
-/// Time limit for the answer of a plugin that asks the host to wait for it (`reply_sync`).
+/// Timeout for the answer to `Receive`, for plugins that ask the host to wait for that answer (`reply_sync`).
 pub(crate) const RECEIVE_REPLY_WITHIN: Duration = Duration::from_secs(5);
-/// Maximum number of messages to users that one plugin has in progress. The Go kit drops a message if 2,000 others are in progress. The difference
-/// leaves room for messages that take longer than expected.
+/// Maximum number of `Receive` messages that one plugin has in progress. The Go kit drops a message if 2,000 others are in progress. This limit is
+/// lower, to leave room for messages that take longer than expected.
 pub(crate) const RECEIVES_OPEN: usize = 1_800;
 /// Pause between two messages to the same user. The Go kit handles messages in parallel, so the second one could overtake the first.
 pub(crate) const RECEIVE_GAP: Duration = Duration::from_millis(5);
-/// Maximum number of messages to users that wait for plugins. Further ones are dropped.
+/// Maximum number of `Receive` messages that are queued for all plugins. Further ones are dropped.
 pub(crate) const RECEIVE_WAITING: usize = 10_000;
-/// Number of recent messages to users that are remembered, so that repeated ones are ignored.
+/// Number of recent `Receive` messages that are remembered, so that duplicates can be ignored.
 pub(crate) const RECEIVE_REMEMBERED: usize = 20_000;
 
 /// Deadline for the answer to a plugin's request. The Go kit waits five seconds.
@@ -84,7 +84,7 @@ pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(4);
 pub(crate) const MESSAGES_PAGE: u32 = 100;
 /// Maximum number of messages that a plugin can ask for.
 pub(crate) const MESSAGES_MAX: u32 = 10_000;
-/// Size after which a reply with messages ends. The plugin then asks for the rest. Unit: bytes.
+/// A reply with messages is cut off at this size. The plugin then asks for the rest. Unit: bytes.
 pub(crate) const MESSAGES_BYTES: usize = 8 << 20;
 /// Maximum number of open streams for each plugin.
 pub(crate) const STREAMS_MAX: usize = 256;
@@ -111,9 +111,9 @@ pub(crate) const LOOK_WITHOUT_WORD: Duration = Duration::from_millis(500);
 pub(crate) const START_PAUSE_MIN: Duration = Duration::from_millis(500);
 /// Longest pause before a restart.
 pub(crate) const START_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// The pause is reset after a run of this length.
+/// The restart pause is reset to its minimum if the program has run for this time.
 pub(crate) const HEALTHY_AFTER: Duration = Duration::from_secs(60);
-/// Number of crashes within [`CRASHES_WITHIN`] above which a program is in a crash loop.
+/// A program is in a crash loop if it crashes more often than this within [`CRASHES_WITHIN`].
 pub(crate) const CRASHES_MAX: usize = 5;
 /// See [`CRASHES_MAX`].
 pub(crate) const CRASHES_WITHIN: Duration = Duration::from_secs(60);
@@ -121,18 +121,18 @@ pub(crate) const CRASHES_WITHIN: Duration = Duration::from_secs(60);
 pub(crate) const CRASH_LOOP_PAUSE: Duration = Duration::from_secs(300);
 /// Time that a plugin gets to finish its calls in flight before it is asked to stop.
 pub(crate) const FINISH_WITHIN: Duration = Duration::from_secs(1);
-/// Interval at which the host checks whether these calls have ended.
+/// Interval at which the host checks whether the calls in flight have finished.
 pub(crate) const IDLE_EVERY: Duration = Duration::from_millis(10);
 /// Time between SIGTERM and SIGKILL.
 pub(crate) const TERM_WITHIN: Duration = Duration::from_secs(1);
-/// Maximum time that an operator's request for a restart waits. This includes the end of the old process.
+/// Timeout of an operator's restart request, including the time to stop the old process.
 pub(crate) const RESTART_WITHIN: Duration = Duration::from_secs(15);
 /// Interval at which the memory of each plugin is measured.
 pub(crate) const MEMORY_EVERY: Duration = Duration::from_secs(1);
 /// Nice value of plugins, so that the daemons of the node have priority.
 pub(crate) const NICE: i32 = 5;
 
-/// Output of one plugin that is read in a second. After that, the plugin has to wait. Unit: bytes.
+/// Maximum rate at which the stdout or stderr of a plugin is read. A plugin that prints faster is slowed down. Unit: bytes per second.
 pub(crate) const OUTPUT_BYTES_PER_S: usize = 1 << 20;
 /// Time limit for reading the remaining output of a process after its end.
 pub(crate) const OUTPUT_WITHIN: Duration = Duration::from_millis(200);
@@ -143,14 +143,14 @@ pub(crate) const LINES_KEPT: usize = 200;
 /// Maximum number of output lines of one plugin that are logged in a second.
 pub(crate) const LINES_LOGGED_PER_S: u32 = 50;
 
-/// Margin between the answer about a message and the time at which its worker stops waiting.
+/// The host answers a `Send` question at least this long before the worker's deadline, so that the answer arrives in time.
 pub(crate) const HOOK_MARGIN: Duration = Duration::from_millis(100);
 
 /// Maximum size of a downloaded program. Unit: bytes.
 pub(crate) const PROGRAM_BYTES_MAX: usize = 512 << 20;
 /// Timeout of a download.
 pub(crate) const INSTALL_WITHIN: Duration = Duration::from_secs(600);
-/// Timeout of the connection for a download.
+/// Timeout for connecting to the server of a download.
 pub(crate) const INSTALL_CONNECT_WITHIN: Duration = Duration::from_secs(10);
 /// Maximum number of redirects of a download.
 pub(crate) const INSTALL_REDIRECTS_MAX: usize = 5;

@@ -1,4 +1,5 @@
-//! Links between the plugin host and the workers. Workers send questions and messages. The host sends answers, and says which messages plugins want.
+//! Links between the plugin host and the workers. Workers ask whether a message may be stored, and pass on messages for users who are bound to
+//! plugins. The host sends the answers, and tells the workers which messages the plugins need.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,7 +34,7 @@ impl Handler for Incoming {
     fn deliver(&self, peer: &Peer, items: Vec<Delivery>) {
         for item in items {
             let taken = match item.kind {
-                // The item is settled later, when its worker has received the answer.
+                // The question is acknowledged (settled) later, when its worker has received the answer.
                 Kind::Ask if self.questions.take(peer, &item) => continue,
                 Kind::Receive => self.replies.take(&item.body),
                 _ => false,
@@ -50,7 +51,7 @@ impl Handler for Incoming {
     }
 }
 
-/// Tells workers whether any plugin wants to see messages before they are stored. A restarted worker gets this first.
+/// Tells workers whether any plugin wants to see messages before they are stored. It is the first item that a restarted worker gets.
 #[derive(Debug, Default)]
 struct Wanted(AtomicBool);
 
@@ -66,7 +67,7 @@ impl Preamble for Wanted {
     }
 }
 
-/// Tells push workers for which users plugins answer. A restarted push worker gets this first.
+/// Tells push workers which users are bound to plugins. It is the first item that a restarted push worker gets.
 #[derive(Debug)]
 struct BoundUsers(Host);
 
@@ -88,7 +89,7 @@ impl BoundUsers {
 
 impl Preamble for BoundUsers {
     fn items(&self, _to: Place) -> Vec<(Kind, Bucket, Bytes)> {
-        // Send nothing before the bindings are loaded. Until then, a push worker uses the users from the previous run of the host, or waits.
+        // Send nothing until the bindings are loaded. Meanwhile a push worker keeps the list from the previous run of the host, or waits for one.
         if self.0.bindings().follow().borrow().0 == 0 {
             return Vec::new();
         }
@@ -163,7 +164,7 @@ impl Links {
         }
     }
 
-    /// Tells push workers for which users plugins answer. Repeats this after each change.
+    /// Tells push workers which users are bound to plugins. Repeats this after each change.
     pub(crate) async fn keep_binding(&self, host: &Host) {
         let mut pause = Backoff::default();
         while let Err(err) = host.bindings().load(host.cluster()).await {
@@ -180,7 +181,7 @@ impl Links {
                 let item = Outgoing { bucket: Bucket::default(), kind: Kind::Bound, body, keep: Keep::UntilReceived };
                 told.push(self.pushes.push_wait(Place::here(slot), item));
             }
-            // Cancel-safe: a newer version is sent after this one.
+            // Cancel-safe: the sends are cancelled only when there is a newer version, which is sent next.
             tokio::select! {
                 _ = join_all(told) => {
                     host.bindings().told(version);
@@ -193,7 +194,7 @@ impl Links {
         }
     }
 
-    /// Number of items that workers have not settled.
+    /// Number of items that workers have not acknowledged (settled) yet.
     pub(crate) fn unsettled(&self) -> u64 {
         self.users.unsettled() + self.channels.unsettled() + self.pushes.unsettled()
     }

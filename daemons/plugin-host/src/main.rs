@@ -16,10 +16,10 @@ struct Cli {
     other: Option<Other>,
 }
 
-/// What else this program is started for, by itself.
+/// Internal subcommands, with which the host starts its own program.
 #[derive(Debug, clap::Subcommand)]
 enum Other {
-    /// Becomes the process of a plugin.
+    /// Prepares this process for a plugin, then executes the plugin.
     #[command(hide = true)]
     Plugin(Become),
 }

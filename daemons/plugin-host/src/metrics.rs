@@ -26,13 +26,12 @@ impl PluginMetrics {
             registered: metrics.gauge("wk_plugin_host_plugins", "Plugins that run and have registered."),
             calls: metrics.counter_grid(
                 "wk_plugin_host_calls_total",
-                "Calls that plugins were to answer, by outcome.",
+                "Calls to plugins, by outcome.",
                 method,
                 ("outcome", &["answered", "failed"]),
             ),
-            seconds: metrics.histogram_vec("wk_plugin_host_call_seconds", "Time of calls of plugins. Unit: s.", LATENCY_BUCKETS_S, method),
-            waiting: metrics
-                .gauge("wk_plugin_host_waiting_messages", "Stored messages that plugins are still to be told of (PersistAfter)."),
+            seconds: metrics.histogram_vec("wk_plugin_host_call_seconds", "Duration of plugin calls. Unit: s.", LATENCY_BUCKETS_S, method),
+            waiting: metrics.gauge("wk_plugin_host_waiting_messages", "Stored messages that plugins have not accepted yet (PersistAfter)."),
             unreadable: metrics
                 .counter("wk_plugin_host_unreadable_total", "Records of stored messages that could not be read for plugins."),
         }

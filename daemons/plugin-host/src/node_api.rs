@@ -1,4 +1,4 @@
-//! Client of this node's HTTP API, for the requests of plugins. The API handles their messages like those of a backend.
+//! Client of this node's HTTP API, used to carry out requests from plugins. The API treats a message from a plugin like one from a backend.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ struct Error {
 pub(crate) struct NodeApi(pub(crate) ApiHttp);
 
 impl NodeApi {
-    /// Sends a POST request, which must be safe to repeat. It is retried if the outcome is unknown, for example because the api process has ended.
+    /// Sends a POST request, which must be idempotent. It is retried if the outcome is unknown, for example because the api process has ended.
     pub(crate) async fn post<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Result<T, Refusal> {
         self.ask("POST", path, body.to_string()).await
     }

@@ -1,7 +1,7 @@
-//! gRPC service `wk.api.v1.Webhooks` for plugins that get stored messages: their backlog and their dead letters.
+//! gRPC service `wk.api.v1.Webhooks` for plugins that get stored messages. Operators use it to manage a plugin's backlog and its dead letters, which
+//! are the messages that it has refused repeatedly.
 //!
-//! For operators such a plugin is like a webhook endpoint, so the service is the same. The name of the endpoint is `plugin:` and the `plugin_no`, as
-//! in its dead letters.
+//! For operators such a plugin is like a webhook endpoint, so the service is the same. The endpoint name is `plugin:<plugin_no>`.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ use crate::registry::Method;
 pub(crate) struct Operators(pub(crate) Host);
 
 /// Error text for calls that do not apply to plugins.
-const ELSEWHERE: &str = "`wkctl plugins` says how a plugin does";
+const ELSEWHERE: &str = "use `wkctl plugins` to see the state of a plugin";
 
 impl Host {
     /// Counts the messages that wait for each plugin.
@@ -56,7 +56,7 @@ impl Operators {
     fn find(&self, name: &str) -> Result<Arc<Archiving>, Status> {
         let no = number(name).unwrap_or_default();
         let found = self.0.archiving().get(no).cloned();
-        found.ok_or_else(|| Status::not_found(format!("there is no plugin {no:?} that is told of stored messages")))
+        found.ok_or_else(|| Status::not_found(format!("there is no plugin {no:?} that receives stored messages")))
     }
 }
 
@@ -129,7 +129,7 @@ impl Webhooks for Operators {
     async fn skip(&self, request: Request<pb::SkipRequest>) -> Result<Response<pb::SkipReply>, Status> {
         let name = request.into_inner().name;
         let Lag { messages, oldest_s } = self.find(&name)?.live.skip().await.map_err(status)?;
-        tracing::info!(plugin = name, messages, "what waited for the plugin was skipped");
+        tracing::info!(plugin = name, messages, "the backlog of the plugin was skipped");
         Ok(Response::new(pb::SkipReply { waiting: messages, oldest_ms: millis(oldest_s), notices: 0 }))
     }
 

@@ -1,4 +1,4 @@
-//! Frames that wait to be sent to a plugin. Answers to heartbeats are sent first, because the plugin disconnects after two seconds without one.
+//! Queue of frames for a plugin. Answers to heartbeats skip the queue, because a plugin disconnects if it gets no answer for two seconds.
 
 use std::collections::VecDeque;
 
@@ -46,7 +46,7 @@ impl Outbox {
         self.wake.notify_one();
     }
 
-    /// Waits for frames, and moves them into `out`. Takes several if they are small, but only whole ones.
+    /// Waits for frames, and moves them into `out`. Several small frames are taken together, and no frame is split.
     ///
     /// # Cancel safety
     /// Cancelling loses nothing.

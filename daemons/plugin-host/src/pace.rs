@@ -1,5 +1,5 @@
-//! Limits the number of messages that a plugin has in progress. Plugins do not report when they have finished a message, and the Go kit silently
-//! drops messages above its limit. So each message counts as in progress for the longest time that it may take, and later messages wait.
+//! Limits the number of messages that a plugin has in progress, because the Go kit silently drops messages above its own limit. Plugins do not report
+//! when they have finished a message. So each message counts as in progress for a fixed time, the longest that it may take.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,7 +1,8 @@
 //! `PersistAfter`: sends every stored message to the plugins that ask for it, at least once, even after crashes (`docs/protocol/plugins.md` §7.4).
 //!
-//! Each of these plugins has its own cursor in the journal, which advances with each answer. So batches are always sent as requests, also to plugins
-//! that expect messages without an answer. The Go kit answers in both cases.
+//! Each of these plugins has its own cursor in the *journal*, the cluster's log of stored messages. A *feed* is a task that reads the journal and
+//! delivers the batches. The cursor advances when the plugin answers. So batches are always sent as requests, even to plugins that asked for one-way
+//! messages. The Go kit answers such requests in both cases.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,15 +30,15 @@ use crate::host::Host;
 use crate::limits::{PERSIST_AWAY_AFTER, PERSIST_BYTES, PERSIST_KEPT_FOR, PERSIST_MESSAGES, PERSIST_TRIES, PERSIST_WITHIN};
 use crate::registry::Method;
 
-/// Name of the cursors that keep accepted messages in the journal for replays.
+/// Name of the cursors that keep already delivered messages in the journal, so that operators can replay them.
 const KEPT: &str = "plugins/kept";
 
-/// Name of a plugin's cursors and dead letters.
+/// Returns the consumer name of a plugin, under which its cursors and dead letters are stored.
 fn consumer(no: &str) -> String {
     format!("plugin:{no}")
 }
 
-/// Returns the `plugin_no` in the name of a consumer.
+/// Extracts the `plugin_no` from a consumer name.
 pub(crate) fn number(consumer: &str) -> Option<&str> {
     consumer.strip_prefix("plugin:")
 }
@@ -47,8 +48,8 @@ fn replay(no: &str) -> String {
     wk_journal::replay::cursors(&consumer(no))
 }
 
-/// Lets each plugin with `PersistAfter` follow the journal, from its first registration until it is removed. `replay_for`: how long accepted messages
-/// are kept for replays.
+/// Runs feeds for each plugin with `PersistAfter`, from its first registration until it is removed. `replay_for` is how long delivered messages are
+/// kept for replays.
 pub(crate) async fn keep_following(host: Host, data: ClusterData, replay_for: Duration, stop: CancellationToken) {
     let scope = Scope { tasks: TaskTracker::new(), stop: stop.clone() };
     let followers = Followers::new(Arc::new(data), &scope.tasks, &stop);
@@ -80,7 +81,7 @@ pub(crate) async fn keep_following(host: Host, data: ClusterData, replay_for: Du
                 one.end().await;
             }
             if let Err(err) = forget(&followers, &no).await {
-                tracing::warn!(no, %err, "the journal is kept for a plugin that is gone");
+                tracing::warn!(no, %err, "cursors of a removed plugin cannot be deleted");
             }
         }
         let released = release(&host, &followers, &wanted).await;
@@ -109,14 +110,14 @@ async fn release(host: &Host, followers: &Followers, wanted: &[String]) -> bool 
     });
     let mut all = true;
     for no in leaving {
-        // If the plugin was registered again, it continues at its cursor.
+        // If the plugin has registered again, keep its cursors, so that it continues where it stopped.
         let removed = if wanted.contains(&no) { Ok(()) } else { forget(followers, &no).await };
         let done = match removed {
             Ok(()) => host.left(no.clone()).await.map_err(|err| err.to_string()),
             Err(err) => Err(err.to_string()),
         };
         if let Err(err) = done {
-            tracing::warn!(no, err, "the journal is kept for a plugin that is gone");
+            tracing::warn!(no, err, "cursors of a removed plugin cannot be deleted");
             all = false;
         }
     }
@@ -133,7 +134,7 @@ struct Kept {
     followers: Followers,
     time: Duration,
     running: Option<(CancellationToken, JoinHandle<()>)>,
-    /// True when the journal keeps nothing for replays any more, not even from an earlier run.
+    /// True once the cursors for replays are removed, including those from an earlier run of the host.
     released: bool,
 }
 
@@ -157,7 +158,7 @@ impl Kept {
             task.await.ok();
         }
         if !self.released {
-            // Cancel-safe: the next run removes the rest.
+            // Cancel-safe: the next run of the host removes any cursors that are left.
             self.released = scope.stop.run_until_cancelled(self.followers.remove(KEPT)).await.is_some_and(|removed| removed.is_ok());
         }
         self.released
@@ -177,8 +178,8 @@ pub(crate) struct Archiving {
 }
 
 impl Archiving {
-    /// Sends the messages since `from_ms` again, in parallel with new ones. Returns the time of the oldest message that is still kept. Unit: ms since
-    /// 1970.
+    /// Sends the messages that were stored since `from_ms` again, in parallel with new ones. Returns the time of the oldest message that is still
+    /// kept. Unit: ms since 1970.
     pub(crate) async fn replay(&self, from_ms: u64) -> Result<u64, wk_rpc::CallError> {
         let start = |registered, _| once_more(registered, &self.archive, self.terms.clone(), &self.scope);
         self.again.begin(from_ms, start).await
@@ -221,7 +222,7 @@ pub(crate) struct Archive {
 }
 
 impl std::fmt::Debug for Archive {
-    /// Leaves out the host, because it contains this value.
+    /// Omits `host`, because the host contains this value and the output would never end.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Archive").field("no", &self.no).finish_non_exhaustive()
     }
@@ -260,7 +261,8 @@ impl Consumer for Archive {
         Some(Stored::read_all(&entry.records).ok()?.iter().map(message).collect())
     }
 
-    /// Returns an error if the plugin is away for long. The feed can then skip messages that are too old, or more of them if the disk is nearly full.
+    /// Returns an error if the plugin stays unavailable, instead of waiting forever. The feed can then skip messages that are too old, and also newer
+    /// ones if the disk is nearly full.
     async fn take(&self, batch: &Batch<'_>) -> Result<(), Failure> {
         self.offer(batch, PERSIST_AWAY_AFTER).await
     }
@@ -380,7 +382,7 @@ mod tests {
         assert!(conn.answered(id, status, Bytes::from_static(b"the database is down")));
     }
 
-    /// The feed decides what happens to the messages. None is lost while the plugin accepts nothing, but they are kept only for a limited time.
+    /// The plugin host only reports each failure, and the feed decides whether to retry or drop the messages.
     #[tokio::test(start_paused = true)]
     async fn a_plugin_that_takes_nothing_leaves_its_messages_to_the_feed() {
         let dir = tempfile::tempdir().unwrap();

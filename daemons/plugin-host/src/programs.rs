@@ -1,8 +1,9 @@
 //! Plugin programs: files and processes.
 //!
-//! [`follow`] watches the folder, and [`folder`] finds the changes. For each file, [`keeper`] has a [`program`] and a caretaker task ([`care`]). The
-//! caretaker starts the process through [`exec`], reads its [`output`], limits its memory ([`proc`]), and restarts it after a pause ([`pauses`]).
-//! [`beside`] gives plugins access to files next to the programs. [`install`] downloads programs.
+//! [`follow`] watches the plugin folder, and [`folder`] detects changed files. For each file, [`keeper`] has a [`program`] and a *caretaker*, the
+//! task that supervises its process ([`care`]). The caretaker starts the process through [`exec`], reads its [`output`], limits its memory
+//! ([`proc`]), and restarts it after a pause ([`pauses`]). [`beside`] gives plugins access to the files next to their programs. [`install`] downloads
+//! programs.
 
 mod beside;
 mod care;
@@ -25,14 +26,14 @@ use std::fmt::Debug;
 use tonic::Status;
 use wk_proto::plugin::v1 as pb;
 
-/// Programs of the plugins, as the host uses them.
+/// Interface through which the host manages the files and processes of plugins.
 #[tonic::async_trait]
 pub(crate) trait Programs: Debug + Send + Sync {
     /// Called when the process `pid` has registered as the plugin `no`.
     fn registered(&self, no: &str, pid: Option<u32>);
     /// Called when the process no longer answers.
     fn hangs(&self, no: &str, pid: Option<u32>);
-    /// Adds information about processes, and programs that have not registered.
+    /// Adds process information to each entry of `plugins`, and appends entries for programs that have not registered.
     fn describe(&self, plugins: &mut Vec<pb::Plugin>);
     /// Restarts the process of a plugin.
     async fn restart(&self, no: &str) -> Result<(), Status>;

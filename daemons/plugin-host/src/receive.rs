@@ -1,7 +1,7 @@
-//! `Receive`: plugins answer for users who are bound to them and are offline (`docs/protocol/plugins.md` §7.3).
+//! `Receive` hook: if a user is bound to a plugin and is offline, the plugin answers that user's messages (`docs/protocol/plugins.md` §7.3).
 //!
-//! Push workers report which receivers of a message were offline. The host passes the message to the plugin, and normally does not wait. The plugin
-//! sends its answer as a new message.
+//! Push workers report which receivers of a message were offline. The host passes the message to the plugin, and normally does not wait for a
+//! response. The plugin sends its answer as a new message.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -56,7 +56,7 @@ struct Remembered {
 }
 
 impl Remembered {
-    /// Whether the message is new for this user.
+    /// Remembers the message for this user. Returns false if it was already known.
     fn first(&mut self, id: i64, uid: &str) -> bool {
         let first = self.all.insert((id, uid.to_owned()));
         if first {
@@ -71,10 +71,10 @@ impl Remembered {
     }
 }
 
-/// The plugin that answers for a user.
+/// Result of the search for the plugin that answers for a user.
 enum Answers {
     Now(Callee, bool),
-    /// The plugin is not ready.
+    /// A plugin is bound to the user, but it is not ready yet.
     Later,
     Nobody,
 }
@@ -88,7 +88,7 @@ impl Replies {
     pub(crate) fn take(&self, body: &[u8]) -> bool {
         let Ok(x) = Offline::decode(body) else { return false };
         let bound = self.host.bindings().get();
-        // Ignore messages from users of plugins, because two plugins could answer each other forever.
+        // Ignore messages from users who are themselves bound to a plugin, because two plugins could answer each other forever.
         if bound.contains_key(x.message.from_uid) && !self.host.config().bot_to_bot {
             return true;
         }
@@ -99,7 +99,7 @@ impl Replies {
                 continue;
             }
             if self.waiting.load(Ordering::Relaxed) >= RECEIVE_WAITING {
-                drop_one("too many wait");
+                drop_one("the queue is full");
                 continue;
             }
             let packet = kit::RecvPacket {
@@ -151,17 +151,17 @@ impl Replies {
                 }
                 Answers::Later => {}
             }
-            // The plugin may also become ready without a notification, when its warm-up time ends.
+            // Also poll, because there is no notification when a plugin's warm-up time ends.
             let soon = (Instant::now() + Duration::from_millis(200)).min(job.until);
             timeout_at(soon, changes.changed()).await.ok();
             if Instant::now() >= job.until {
-                return drop_one("no plugin is there");
+                return drop_one("no plugin is ready");
             }
         }
     }
 
-    /// Returns the plugin that answers for this user: the one with the largest priority among those that are ready. The flag says whether to wait for
-    /// its answer.
+    /// Returns the plugin that answers for this user: the ready plugin with the highest priority. The flag in [`Answers::Now`] is true if the host
+    /// must wait for the plugin's response.
     fn answers(&self, uid: &str) -> Answers {
         let bound = self.host.bindings().get();
         let Some(plugins) = bound.get(uid) else { return Answers::Nobody };
@@ -205,14 +205,14 @@ impl Replies {
 }
 
 impl Host {
-    /// Records that the kit in this process has dropped a message, because too many were in progress.
+    /// Records that the Go kit in the process `pid` has dropped a message, because too many were in progress.
     pub(crate) fn overflowed(&self, pid: u32) {
         let no = self.registry().at_pid(pid).map(|plugin| {
             plugin.tally(Method::Receive).dropped += 1;
             plugin.record.no.clone()
         });
         if let Some(suppressed) = OVERFLOWED.pass() {
-            tracing::warn!(no, suppressed, "a plugin takes longer for its messages than plugin.receiveTime and has dropped one: raise it");
+            tracing::warn!(no, suppressed, "a plugin is slower than plugin.receiveTime and has dropped a message: raise this setting");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Records of plugins, kept even while a plugin is not running. Each is a JSON file in the data folder. Plugins and their configuration belong to one
-//! node.
+//! A *record* has the stored data of a plugin, including its configuration. It is kept even while the plugin is not running, as a JSON file in the
+//! data folder. Each node has its own records.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -18,12 +18,12 @@ pub(crate) type Settings = Map<String, Value>;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Record {
-    /// `plugin_no`, which the author has chosen: `wk.plugin.search`.
+    /// Id of the plugin (`plugin_no`), which its author has chosen, such as `wk.plugin.search`.
     pub(crate) no: String,
     /// Name of the program file. Empty if the plugin has reported an invalid name.
     pub(crate) name: String,
     pub(crate) version: String,
-    /// Plugins with a larger priority are asked earlier.
+    /// Plugins with a higher priority are called first.
     pub(crate) priority: i32,
     /// Names of the implemented methods.
     pub(crate) methods: Vec<String>,
@@ -130,7 +130,7 @@ impl Records {
             let read = fs::read(&path).and_then(|text| serde_json::from_slice::<Record>(&text).map_err(io::Error::from));
             match read {
                 Ok(record) if refuse_number(&record.no).is_none() => records.push(record),
-                Ok(_) => tracing::warn!(file = %path.display(), "record of a plugin without a number"),
+                Ok(_) => tracing::warn!(file = %path.display(), "record of a plugin has no valid plugin_no"),
                 Err(err) => tracing::warn!(file = %path.display(), %err, "record of a plugin cannot be read"),
             }
         }
@@ -139,7 +139,7 @@ impl Records {
 
     /// Replaces a record atomically, and syncs it to disk.
     pub(crate) fn save(&self, record: &Record) -> io::Result<()> {
-        // The temporary name begins with a dot, so it is never that of a plugin.
+        // The temporary name begins with a dot, so it cannot collide with a `plugin_no`.
         let (path, draft) = (self.path(&record.no), self.folder.join(format!(".{}.tmp", record.no)));
         // Only this user may read the file, because it may contain passwords.
         let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&draft)?;
@@ -149,7 +149,8 @@ impl Records {
         File::open(&self.folder)?.sync_all()
     }
 
-    /// Removes a plugin, but remembers it until [`Self::left`] is called. So its data in the cluster can be removed even after a crash.
+    /// Removes a plugin's record, but leaves a marker file until [`Self::left`] is called. So the plugin's data in the cluster is removed even if the
+    /// host crashes first.
     pub(crate) fn remove(&self, no: &str) -> io::Result<()> {
         self.change(fs::rename(self.path(no), self.path_of_leaving(no)))
     }
@@ -169,7 +170,7 @@ impl Records {
         self.change(fs::remove_file(self.path_of_leaving(no)))
     }
 
-    /// Makes the result of a file operation durable. If the file is missing, the operation was completed before a crash.
+    /// Syncs the folder after a file operation. "Not found" counts as success, because the operation may have been done before a crash.
     fn change(&self, done: io::Result<()>) -> io::Result<()> {
         match done {
             Err(err) if err.kind() != io::ErrorKind::NotFound => Err(err),

@@ -2,10 +2,10 @@
 //!
 //! A plugin may have several connections: it may reconnect before the end of the old connection is noticed, an old process may still be running, or a
 //! developer may start a second copy. The newest connection is *active*. The others are *parked*: the host answers their heartbeats and requests, but
-//! does not call them. When the active one ends, a parked one takes over.
+//! does not call them. When the active connection ends, the newest parked one becomes active.
 //!
-//! Parked connections must not be closed. The plugin would reconnect at once, and become the newest. Then the two would replace each other forever
-//! (`docs/protocol/plugins.md` §4.4).
+//! Parked connections must not be closed. Their process would reconnect at once and become the active one. Then two processes would replace each
+//! other forever (`docs/protocol/plugins.md` §4.4).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -65,7 +65,7 @@ pub(crate) enum Absent {
     Unknown,
     Disabled,
     Offline,
-    /// The plugin is warming up. It can be called at this time at the latest.
+    /// The plugin's process has just started and is still initializing (warming up). It can be called at this time at the latest.
     Warming(Instant),
 }
 
@@ -88,19 +88,19 @@ pub(crate) struct Rules {
 #[derive(Debug)]
 pub(crate) struct Plugin<C> {
     pub(crate) record: Record,
-    /// Registered connections, ending with the newest.
+    /// Registered connections, oldest first.
     links: Vec<Link<C>>,
-    /// Last process whose connection has ended, and the end of its warm-up time. If this process reconnects, it does not warm up again.
+    /// Process id of the last connection that has ended, and the end of its warm-up time. If this process reconnects, it does not warm up again.
     gone: Option<(Option<u32>, Instant)>,
     /// When the plugin was last connected. Unit: ms since 1970. 0: not since the start of the host.
     pub(crate) seen_ms: i64,
-    /// When connections were closed because they did not register.
+    /// Times at which connections were closed because they did not register.
     closes: Vec<Instant>,
     /// Statistics of the calls, for each [`Method`].
     tallies: [Tally; Method::ALL.len()],
-    /// Circuit breaker for [`Method::Send`], because a client waits for these calls.
+    /// Circuit breaker. It is used only for [`Method::Send`], because a client waits for these calls.
     pub(crate) breaker: Breaker,
-    /// Whether the journal keeps messages for this plugin.
+    /// True once the plugin has a cursor in the journal of stored messages.
     pub(crate) follows: bool,
     /// Rate limit for messages to users, see [`Pace`].
     pub(crate) pace: Pace,
@@ -142,13 +142,13 @@ impl<C> Plugin<C> {
         Method::ALL.into_iter().zip(&self.tallies).filter_map(move |(method, tally)| tally.shown(method, paused(method)))
     }
 
-    /// Returns the problem of a running plugin. Empty: none is known.
+    /// Returns a recent call error, for operators. Empty if there is none.
     pub(crate) fn trouble(&self, now: Instant) -> String {
         let mut all = Method::ALL.into_iter().zip(&self.tallies);
         all.find_map(|(method, tally)| Some(format!("{}: {}", method.name(), tally.trouble(now)?))).unwrap_or_default()
     }
 
-    /// Whether the plugin gets every stored message from now on, or does not want them.
+    /// False while a plugin with `PersistAfter` has no cursor in the journal yet, and so could miss stored messages.
     pub(crate) fn is_set_up(&self) -> bool {
         self.follows || !self.has(Method::PersistAfter)
     }
@@ -200,7 +200,8 @@ impl<C: Clone + PartialEq> Registry<C> {
         self.plugins.values()
     }
 
-    /// Registers a connection for the plugin `info.no`, which must be valid. May be repeated. Returns whether the record has changed.
+    /// Registers a connection for the plugin `info.no`, which must be valid. A connection may register more than once. Returns true if the record has
+    /// changed.
     pub(crate) fn register(&mut self, conn: &C, pid: Option<u32>, info: kit::PluginInfo, now: Instant, now_ms: i64) -> bool {
         let no = info.no.clone();
         let known = self.plugins.contains_key(&no);
@@ -210,7 +211,7 @@ impl<C: Clone + PartialEq> Registry<C> {
         let earlier = plugin.links.iter().find(|link| same_process(link.pid)).map(|link| link.warm_at);
         let warm_at = earlier.or_else(|| plugin.gone.filter(|(of, _)| same_process(*of)).map(|(_, warm_at)| warm_at));
         if warm_at.is_none() {
-            // Errors of an earlier process do not matter for this one.
+            // This is a new process, so clear the call errors of the previous one.
             plugin.tallies.iter_mut().for_each(|tally| tally.keep(None));
         }
         let since_ms = plugin.links.iter().find(|link| link.conn == *conn).map_or(now_ms, |link| link.since_ms);
@@ -231,7 +232,7 @@ impl<C: Clone + PartialEq> Registry<C> {
         }
     }
 
-    /// Removes and returns the connections of processes that must end, so that they get no more calls.
+    /// Removes and returns the connections of the processes whose id matches `is_it`, so that they get no more calls.
     pub(crate) fn retire(&mut self, is_it: impl Fn(u32) -> bool) -> Vec<C> {
         let links = self.plugins.values_mut().map(|plugin| &mut plugin.links);
         links
@@ -257,7 +258,8 @@ impl<C: Clone + PartialEq> Registry<C> {
         self.plugins.remove(no);
     }
 
-    /// Whether to close a connection that has not registered, so that the plugin connects again.
+    /// True if a connection that has not registered may be closed, which makes the plugin reconnect. At most `max` connections of a plugin are closed
+    /// within `window`.
     pub(crate) fn may_close(&mut self, no: &str, now: Instant, max: usize, window: Duration) -> bool {
         let Some(plugin) = self.plugins.get_mut(no) else { return true };
         plugin.closes.retain(|closed| now < *closed + window);

@@ -27,7 +27,7 @@ impl Refusal {
     }
 }
 
-/// Answers a request of the plugin `caller`, which waits at most five seconds.
+/// Answers a request from the plugin `caller`. The plugin waits at most five seconds for the answer.
 pub(crate) async fn answer(host: &Host, conn: &Conn, caller: &str, path: &str, body: Bytes) -> Result<Bytes, Refusal> {
     match path {
         "/message/send" => encoded(messages::send(host, read(body)?).await?),

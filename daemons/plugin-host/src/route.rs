@@ -50,7 +50,8 @@ pub(crate) fn request(request: pb::RouteRequest) -> kit::HttpRequest {
     kit::HttpRequest { method, path, headers: firsts(headers), query: firsts(query), body }
 }
 
-/// Converts the response for clients. The Go kit returns status 0 for an unknown method, and if the plugin has no routes.
+/// Converts a plugin's response for the HTTP client. Status 0 is replaced by a real one. The Go kit returns 0 if it does not support the method, or
+/// if the plugin has no routes.
 pub(crate) fn reply(answer: kit::HttpResponse, method: &str, has_routes: bool) -> pb::RouteReply {
     let status = match answer.status {
         0 if !matches!(method, "GET" | "POST") => 405,

@@ -66,7 +66,7 @@ impl Service for Host {
             Ok(())
         });
         let set = set.await;
-        // If the record cannot be stored, continue anyway. The plugin may have filled the disk, and must be stopped.
+        // If the record cannot be stored, apply the change anyway. The operator may be disabling a plugin that has filled the disk.
         if matches!(set, Ok(()) | Err(Refused::Store(_))) {
             self.programs().enabled(&no).await?;
         }
@@ -95,7 +95,7 @@ impl Service for Host {
 
     async fn rebound(&self, _: Request<pb::ReboundRequest>) -> Answer<pb::ReboundReply> {
         let version = self.bindings().load(self.cluster()).await.map_err(|err| Status::unavailable(err.to_string()))?;
-        // The error is ignored: a push worker that is away gets the bindings when it returns.
+        // A timeout is ignored: a push worker that is down gets the bindings when it reconnects.
         timeout(REBOUND_WITHIN, self.bindings().known(version)).await.ok();
         Ok(Response::new(pb::ReboundReply {}))
     }
@@ -113,7 +113,7 @@ fn refused(why: Refused) -> Status {
     }
 }
 
-/// Converts a plugin for operators.
+/// Returns the description of a plugin that operators see.
 pub(crate) fn shown(plugin: &Plugin<Conn>) -> pb::Plugin {
     let record = &plugin.record;
     let active = plugin.active();

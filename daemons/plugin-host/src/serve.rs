@@ -51,7 +51,7 @@ pub(crate) async fn serve(stream: UnixStream, host: Host, content_max: usize) {
     let conn = Conn::new(pid, Arc::clone(host.ids()));
     let (read, write) = stream.into_split();
     let mut talk = Talk::new(conn.clone(), host.clone());
-    // Cancel-safe: the first one to complete ends the connection.
+    // Cancel-safe: the connection ends when any of these futures completes.
     let end = tokio::select! {
         end = talk.listen(read, content_max) => end,
         end = speak(&conn, write) => end,
@@ -60,7 +60,7 @@ pub(crate) async fn serve(stream: UnixStream, host: Host, content_max: usize) {
     };
     conn.end();
     let Some(no) = talk.no else {
-        tracing::debug!(pid, %end, "connection ended before a plugin said its number");
+        tracing::debug!(pid, %end, "connection ended before the plugin sent its plugin_no");
         return;
     };
     host.leave(&no, &conn);
@@ -90,13 +90,13 @@ struct Talk {
     /// `plugin_no` from the first frame.
     no: Option<String>,
     registered: bool,
-    /// Start of the time limit for the registration. It starts again if the connection may not be closed.
+    /// Start of the timeout for the registration. It is reset if the timeout expires but the connection is kept open.
     began: Instant,
     /// When data last arrived.
     heard: Instant,
-    /// Whether a probe was sent since then.
+    /// True if a probe was sent since data last arrived.
     probed: bool,
-    /// Limit for requests that are not answered yet.
+    /// Limits the requests that are not answered yet, both waiting and running.
     open: Arc<Semaphore>,
     /// Limit for requests that are being handled.
     running: Arc<Semaphore>,
@@ -136,7 +136,7 @@ impl Talk {
         }
     }
 
-    /// Time of the next check if no data arrive.
+    /// Time at which `overdue` must be called if no more data arrives.
     fn due(&self) -> Instant {
         let silence = self.heard + if self.probed { SILENCE + PROBE_WITHIN } else { SILENCE };
         if self.registered { silence } else { silence.min(self.began + REGISTER_WITHIN) }
@@ -180,7 +180,7 @@ impl Talk {
                 }
             }
             Ok(Envelope::Connack { .. } | Envelope::Message { .. }) => {
-                tracing::debug!(no = self.no, "a word that only a host says");
+                tracing::debug!(no = self.no, "ignored a frame type that only the host sends");
             }
             Err(err) => self.complain(&err),
         }
@@ -195,7 +195,7 @@ impl Talk {
     fn request(&mut self, id: u64, path: String, body: Bytes) {
         let Some(no) = self.no.clone() else { return answer(&self.conn, id, Err(Refusal::error("connect first"))) };
         if path == "/plugin/start" {
-            // Handle this at once and in order, because the plugin does nothing before it gets the answer.
+            // Handle the registration here and not in a separate task, because the plugin does nothing until it gets the answer.
             let info = kit::PluginInfo::decode(body).map_err(|err| Refusal::error(err.to_string()));
             let started = info.and_then(|info| self.host.register(&self.conn, &no, info).map_err(|err| Refusal::error(err.to_string())));
             match &started {

@@ -1,8 +1,16 @@
-//! Order of the steps when the plugin host starts, drains and stops.
+//! Starts and stops the plugin host.
 //!
-//! Start: read the records of plugins → open the links and their socket → wait for the activation → open the socket for plugins, and follow the
-//! journal → ready. Stop: tell workers to ask no more questions → end the programs, while their socket still works → stop the journal feeds → end the
-//! connections → close the links.
+//! Start:
+//! 1. Read the records of the plugins.
+//! 2. Start the links to the workers, and serve the socket for other daemons.
+//! 3. Wait until the supervisor activates this daemon.
+//! 4. Open the socket for plugins, start to deliver stored messages, and report that the host is ready.
+//!
+//! Stop:
+//! 1. Tell the workers to stop asking about messages, unless a plugin is required.
+//! 2. Stop the plugin programs, while their connections still work.
+//! 3. Stop delivering stored messages, and close the connections of plugins.
+//! 4. Close the links.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -39,7 +47,7 @@ pub const SPEC: Spec = Spec { daemon: Daemon::PluginHost, components: &[REGISTRY
 /// Pause after an accept error such as EMFILE, so that the loop does not use a whole CPU.
 const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(50);
 
-/// Runs the plugin host. While another node serves, it only copies the settings of plugins from there.
+/// Runs the plugin host. While another node of the cluster serves the clients, it runs no plugins, and only copies their records from that node.
 ///
 /// # Errors
 /// See [`run`].
@@ -170,7 +178,7 @@ fn address(context: &Context) -> Address {
     }
     let address = Address::of(wished.as_ref());
     if address.is_open() {
-        tracing::warn!(wished, %address, "plugins cannot dial a path with capitals or over 100 bytes: they get another");
+        tracing::warn!(wished, %address, "socket path has capitals or over 100 bytes: plugins use an abstract socket");
     }
     address
 }
@@ -180,7 +188,7 @@ fn listen(address: &Address) -> Result<UnixListener, Failure> {
     address.listen().and_then(UnixListener::from_std).map_err(failed)
 }
 
-/// Accepts connections. `open`: any user can connect, so the user of each peer is checked.
+/// Accepts connections of plugins. If `open` is true, any local user can reach the socket, so the user of each peer is checked.
 async fn accept(listener: &UnixListener, open: bool, host: &Host, context: &Context) {
     let content_max = usize::try_from(context.config().plugin.max_frame.0).unwrap_or(usize::MAX);
     loop {

@@ -12,7 +12,7 @@ pub(crate) const MASK: &str = "******";
 
 /// A value does not fit its field.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{field}: {value} is no {kind}")]
+#[error("{field}: {value} is not a {kind}")]
 pub(crate) struct Misfit {
     pub(crate) field: String,
     value: Value,
@@ -25,7 +25,7 @@ fn is_hidden(name: &str, template: &[Field]) -> bool {
     template.iter().find(|field| field.name == name).map_or(!template.is_empty(), |field| field.kind == "secret")
 }
 
-/// Returns the configuration to store when `new` replaces `old`. Masked secrets in `new` keep their old values.
+/// Returns the configuration to store when `new` replaces `old`. If a secret in `new` still has the value [`MASK`], its old value is kept.
 pub(crate) fn replaced(old: Option<&Settings>, mut new: Settings, template: &[Field]) -> Settings {
     for (key, value) in &mut new {
         if (template.is_empty() || is_hidden(key, template))
@@ -47,8 +47,8 @@ pub(crate) fn masked(stored: &Settings, template: &[Field]) -> Settings {
     shown
 }
 
-/// Returns the configuration to send to a plugin, and the values that could not be converted. It has only the plugin's own fields, with the right
-/// types. Without a template it has all values except nulls.
+/// Returns the configuration to send to a plugin, and the values that could not be converted. The configuration has only the fields in the plugin's
+/// template, converted to their types. If the template is empty, it has all values except nulls.
 pub(crate) fn pushed(stored: &Settings, template: &[Field]) -> (Settings, Vec<Misfit>) {
     let (mut pushed, mut misfits) = (Settings::new(), Vec::new());
     if template.is_empty() {
@@ -65,7 +65,7 @@ pub(crate) fn pushed(stored: &Settings, template: &[Field]) -> (Settings, Vec<Mi
     (pushed, misfits)
 }
 
-/// Converts a value to the type `kind`. `None`: this is not possible. `Some(None)`: the plugin gets no value.
+/// Converts a value to the type `kind`. Returns `None` if that is impossible, and `Some(None)` if the value is empty and must not be sent.
 #[expect(clippy::option_option, reason = "three outcomes, named in the line above")]
 fn typed(value: &Value, kind: &str) -> Option<Option<Value>> {
     let typed = match (kind, value) {

@@ -1,7 +1,7 @@
 //! Address of the socket to which plugins connect.
 //!
-//! The Go kit converts the whole path to lower case before it connects, and the path of a socket may have only about a hundred bytes. If the node's
-//! path does not fit, plugins get a name in the kernel's abstract namespace instead, which is not a file.
+//! The Go kit converts the whole path to lower case before it connects, and a socket path is limited to about 100 bytes. So if the path has capitals
+//! or is too long, the host uses a socket in the kernel's abstract namespace instead, which has no file.
 
 use std::fmt;
 use std::fs;
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use crate::limits::SOCKET_PATH_BYTES_MAX;
 
-/// An address that every plugin can use. `Display` writes it as plugins get it in `--socket`.
+/// A socket address that every plugin can use. `Display` formats it for the plugin's argument `--socket`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Address {
     /// Path of a socket file.
@@ -40,7 +40,7 @@ impl Address {
         }
     }
 
-    /// Opens the socket. It replaces the file of an earlier host, but not if a process still listens there.
+    /// Opens the socket. A socket file from an earlier host is replaced, unless a process still listens on it.
     pub(crate) fn listen(&self) -> io::Result<UnixListener> {
         let listener = match self {
             Self::Name(name) => UnixListener::bind_addr(&SocketAddr::from_abstract_name(name)?)?,
@@ -78,7 +78,7 @@ impl Address {
 fn clear(path: &Path) -> io::Result<()> {
     let Ok(found) = fs::symlink_metadata(path) else { return Ok(()) };
     if !found.file_type().is_socket() {
-        return Err(io::Error::new(io::ErrorKind::AlreadyExists, "a file that is no socket lies there"));
+        return Err(io::Error::new(io::ErrorKind::AlreadyExists, "the file exists and is not a socket"));
     }
     if UnixStream::connect(path).is_ok() {
         return Err(io::Error::new(io::ErrorKind::AddrInUse, "another plugin host listens there"));

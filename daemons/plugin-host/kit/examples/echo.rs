@@ -1,4 +1,4 @@
-//! Example of an assistant. It repeats each message word by word, as a language model would write.
+//! Example of an assistant plugin. It echoes each message as a stream, one word at a time, like a language model.
 
 use std::time::Duration;
 

@@ -16,7 +16,7 @@ pub(crate) struct Config {
     check: Option<Arc<Check>>,
 }
 
-/// Returns an error text for an invalid value.
+/// Checks a configuration, and returns an error text if it is invalid.
 type Check = dyn Fn(&Value) -> Result<(), String> + Send + Sync;
 
 impl Config {

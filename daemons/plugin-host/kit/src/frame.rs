@@ -46,7 +46,7 @@ pub(crate) fn take(bytes: &mut BytesMut) -> io::Result<Option<Frame>> {
     let Some((head, rest)) = bytes.split_first_chunk::<7>() else { return Ok(None) };
     let [magic @ .., kind] = *head;
     if magic != MAGIC {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "this is no plugin host"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the peer is not a plugin host"));
     }
     if kind == BEAT {
         bytes.advance(head.len());
@@ -108,7 +108,7 @@ pub(crate) fn request(id: u64, path: &str, body: &[u8]) -> Bytes {
     frame(REQUEST, id, body, |out| put_text(out, path))
 }
 
-/// Creates an answer. `status`: 0 success, 1 error, 2 unknown path. For the last two, the body is a text.
+/// Creates a response frame. `status` is 0 for success, 1 for an error, and 2 for an unknown path. With 1 and 2, the body is an error text.
 pub(crate) fn response(id: u64, status: u8, body: &[u8]) -> Bytes {
     frame(RESPONSE, id, body, |out| {
         out.put_u8(status);
@@ -139,7 +139,7 @@ fn put_text(out: &mut BytesMut, text: &str) {
 mod tests {
     use super::*;
 
-    /// The vectors contain frames of plugins that use the Go kit.
+    /// The test vectors are frames that were recorded from plugins built with the Go kit.
     #[test]
     fn frames_are_those_of_the_protocol() {
         let vectors: serde_json::Value = serde_json::from_str(include_str!("../../testdata/protocol/vectors.json")).unwrap();

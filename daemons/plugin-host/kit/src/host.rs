@@ -51,7 +51,7 @@ pub struct Host(Arc<State>);
 #[derive(Debug)]
 struct State {
     ids: AtomicU64,
-    /// Sender to the current connection.
+    /// Queue of frames for the current connection; `None`: there is no connection.
     out: Mutex<Option<mpsc::Sender<Bytes>>>,
     waiting: Mutex<Waiting>,
     config: Mutex<Value>,
@@ -122,7 +122,8 @@ impl Host {
         Ok(Stream { host: self.clone(), of, open: true })
     }
 
-    /// Returns the current configuration. `None`: it does not fit the type of [`crate::Plugin::config`].
+    /// Returns the current configuration. `None`: it cannot be deserialized as `T`, which should be the type that was given to
+    /// [`crate::Plugin::config`].
     #[must_use]
     pub fn config<T: DeserializeOwned>(&self) -> Option<T> {
         serde_json::from_value(lock(&self.0.config).clone()).ok()
@@ -138,7 +139,7 @@ impl Host {
         self.0.ids.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Replaces the connection, or removes it when it has ended. All open requests fail.
+    /// Sets the queue of a new connection, or `None` when the connection has ended. All requests in flight fail.
     pub(crate) fn connected(&self, out: Option<mpsc::Sender<Bytes>>) {
         *lock(&self.0.out) = out;
         lock(&self.0.waiting).clear();
@@ -166,7 +167,7 @@ fn text_payload(text: &str) -> Vec<u8> {
     json!({ "type": 1, "content": text }).to_string().into()
 }
 
-/// A text that is sent in pieces. Dropping it ends the text.
+/// A text message that is sent in pieces. Dropping this value ends the message.
 #[derive(Debug)]
 pub struct Stream {
     host: Host,

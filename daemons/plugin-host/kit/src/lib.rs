@@ -45,7 +45,7 @@ pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 pub type Result<T = ()> = std::result::Result<T, Failure>;
 
 type Answer<T> = Pin<Box<dyn Future<Output = Result<T>> + Send>>;
-/// Handler whose type of future is erased.
+/// Type-erased async handler.
 pub(crate) type Handler<A, T> = Arc<dyn Fn(Host, A) -> Answer<T> + Send + Sync>;
 
 fn handler<A, T, F, R>(handle: F) -> Handler<A, T>
@@ -61,7 +61,7 @@ pub struct Plugin {
     no: String,
     version: String,
     priority: i32,
-    /// Socket of the host, and the plugin's folder. `None`: both are taken from the command line.
+    /// Socket of the host, and the plugin's data folder. `None`: both are taken from the command line.
     place: Option<(PathBuf, PathBuf)>,
     config: Config,
     does: Does,
@@ -101,7 +101,7 @@ macro_rules! handlers {
 }
 
 impl Plugin {
-    /// Creates a plugin without handlers. `no` identifies it and must be unique among all plugins, such as `com.example.echo`.
+    /// Creates a plugin without handlers. `no` is its id, such as `com.example.echo`, and must be unique among all plugins.
     #[must_use]
     pub fn new(no: &str) -> Self {
         let (config, does) = Default::default();
@@ -114,7 +114,7 @@ impl Plugin {
         Self { version: version.to_owned(), ..self }
     }
 
-    /// Sets the priority. Plugins with a larger priority are asked first. Default: 0.
+    /// Sets the priority. Plugins with a higher priority are called first. Default: 0.
     #[must_use]
     pub fn priority(self, priority: i32) -> Self {
         Self { priority, ..self }
@@ -134,8 +134,8 @@ impl Plugin {
         self
     }
 
-    /// Adds a handler for requests to `/plugins/<no><path>`. A path segment such as `:name` matches any text. The handler finds this text in the
-    /// query, under this name.
+    /// Adds a handler for requests to `/plugins/<no><path>`. A path segment such as `:name` matches any non-empty segment. The handler finds the
+    /// matched text in [`Request::query`], under the key `name`.
     #[must_use]
     pub fn route<F, R>(mut self, method: &str, path: &str, handle: F) -> Self
     where
@@ -147,24 +147,26 @@ impl Plugin {
     }
 
     handlers! {
-        /// Called for each message before it is stored. The handler can change the payload. To refuse the message, it sets a `reason` other than 1.
+        /// Sets the handler that is called for each message before it is stored. It can change the payload, or refuse the message by setting a
+        /// `reason` other than 0 or 1.
         send(SendPacket) -> SendPacket;
-        /// Called for stored messages, in order. After an error this server sends the same messages again, but the original server does not.
+        /// Sets the handler that is called for stored messages, in order. If it fails, this server sends the same messages again. The original server
+        /// does not.
         persist_after(Vec<Stored>) -> ();
-        /// Called for messages to users that are bound to the plugin, so that it can answer.
+        /// Sets the handler that is called for messages to users who are bound to the plugin, so that the plugin can answer for them.
         receive(RecvPacket) -> ();
-        /// Called once, before all other handlers. After an error it is called again.
+        /// Sets the handler that is called once, before all other handlers. If it fails, it is called again.
         setup(()) -> ();
-        /// Called when the configuration has changed.
+        /// Sets the handler that is called when the configuration has changed.
         configured(()) -> ();
-        /// Called before the plugin ends.
+        /// Sets the handler that is called before the plugin exits.
         stop(()) -> ();
     }
 
     /// Runs until the host or the operator ends the plugin.
     ///
     /// # Errors
-    /// Signal handlers cannot be installed. If the host is not available, the plugin waits for it.
+    /// The signal handlers cannot be installed, or the `stop` handler fails. An unavailable host is not an error: the plugin keeps trying to connect.
     pub async fn run(self) -> Result {
         run::run(self).await
     }

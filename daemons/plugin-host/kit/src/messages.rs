@@ -1,4 +1,4 @@
-//! Messages between plugins and their host. The field numbers are those of the Go kit, with which most plugins are built.
+//! Protobuf messages between plugins and their host. The field numbers are the same as in the Go kit, which most plugins use.
 
 use std::collections::HashMap;
 
@@ -19,7 +19,7 @@ pub struct SendPacket {
     /// Payload, which the plugin can change.
     #[prost(bytes = "vec", tag = "4")]
     pub payload: Vec<u8>,
-    /// 1: the message may be sent. Any other value refuses it, and the sender gets this value.
+    /// Reason code. 1 allows the message, and so does 0. Any other value refuses it, and is returned to the sender.
     #[prost(uint32, tag = "5")]
     pub reason: u32,
     /// Connection of the sender.
@@ -47,13 +47,13 @@ pub struct Conn {
     pub device_level: u32,
 }
 
-/// A message for a user for whom the plugin answers.
+/// A message to a user who is bound to the plugin. The plugin answers in the name of this user.
 #[derive(Clone, PartialEq, Message)]
 pub struct RecvPacket {
     /// Uid of the sender.
     #[prost(string, tag = "1")]
     pub from_uid: String,
-    /// Uid of the user for whom the plugin answers.
+    /// Uid of the bound user.
     #[prost(string, tag = "2")]
     pub to_uid: String,
     /// Channel id.
@@ -99,7 +99,7 @@ pub struct Stored {
     /// Uid of the sender.
     #[prost(string, tag = "7")]
     pub from: String,
-    /// Channel id; for a person channel `a@b`.
+    /// Channel id. For a personal chat between the users `a` and `b`, it is `a@b`.
     #[prost(string, tag = "8")]
     pub channel_id: String,
     /// 1 person, 2 group, …
@@ -116,7 +116,7 @@ pub struct Stored {
 /// HTTP request to the plugin.
 #[derive(Clone, PartialEq, Message)]
 pub struct Request {
-    /// Method in capitals.
+    /// HTTP method in upper case.
     #[prost(string, tag = "1")]
     pub method: String,
     /// Decoded path, without `/plugins/<no>`.
@@ -270,7 +270,7 @@ pub(crate) struct Sent {
     pub(crate) message_id: i64,
 }
 
-/// Piece of a stream: the first one opens it, and the others append to the stream `stream_no`.
+/// Request that appends a piece of text to the open stream `stream_no`.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Piece {
     #[prost(string, tag = "2")]

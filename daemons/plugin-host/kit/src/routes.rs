@@ -31,7 +31,7 @@ impl Routes {
     }
 }
 
-/// Returns the path segments that match `:names`. `None`: the path does not match.
+/// Matches a path against a pattern. Returns the name and the matched text for each `:name` segment. `None`: the path does not match.
 fn parts(pattern: &str, path: &str) -> Option<Vec<(String, String)>> {
     let mut wanted = pattern.split('/');
     let mut given = path.split('/');

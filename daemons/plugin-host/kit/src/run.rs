@@ -19,7 +19,7 @@ use crate::{Answer, Does, Host, Plugin, Result};
 
 /// After this time without data from the host, the plugin sends a heartbeat.
 const BEAT_EVERY: Duration = Duration::from_secs(1);
-/// After this time without data, the plugin disconnects, because the host has hung.
+/// After this time without data from the host, the plugin assumes that the host hangs, and disconnects.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// First and longest pause between connection attempts. The pause doubles each time.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
@@ -27,7 +27,7 @@ const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from
 const REGISTER_EVERY: Duration = Duration::from_secs(2);
 /// Maximum time that unfinished work gets when the plugin ends.
 const FINISH_WITHIN: Duration = Duration::from_secs(3);
-/// Maximum number of frames that wait for the host.
+/// Maximum number of frames in the queue to the host.
 const OUT_MAX: usize = 256;
 
 const OK: u8 = 0;
@@ -39,7 +39,7 @@ pub(crate) async fn run(plugin: Plugin) -> Result {
     let host = Host::new(plugin.config.default.clone(), folder);
     let (mut terminated, mut interrupted) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let (end, mut ended) = watch::channel(false);
-    // Each task holds a clone of the sender while it works, so the channel closes when all have ended.
+    // Each handler task holds a clone of the sender, so the channel closes when all tasks have ended.
     let (busy, mut idle) = mpsc::channel::<()>(1);
     let life = Life { plugin, host, end, busy };
     // Cancel-safe: handlers run in separate tasks.
@@ -134,21 +134,21 @@ impl Life {
                         out.send(Bytes::from_static(&HEARTBEAT)).await.ok();
                         beat = Instant::now() + BEAT_EVERY;
                     }
-                    () = async { register.as_mut().expect("it was looked at").await }, if register.is_some() => register = None,
+                    () = async { register.as_mut().expect("checked by the guard").await }, if register.is_some() => register = None,
                 }
                 while let Some(frame) = frame::take(&mut bytes)? {
                     self.hear(frame, &out, &mut lanes)?;
                 }
             }
         };
-        // Cancel-safe: the first one to complete ends the connection.
+        // Cancel-safe: the connection ends when either future completes.
         tokio::select! {
             end = listen => end,
             end = speak => end,
         }
     }
 
-    /// Registers the plugin, and repeats this until it succeeds. The first time it also calls the setup handler.
+    /// Registers the plugin, and retries until that succeeds. After the first registration it also calls the setup handler.
     async fn register(&self, is_set_up: &mut bool) {
         let Plugin { no, version, priority, config, does, .. } = &self.plugin;
         let name = std::env::current_exe().ok().and_then(|exe| Some(exe.file_name()?.to_string_lossy().into_owned()));
@@ -158,7 +158,7 @@ impl Life {
             methods: does.methods(),
             version: version.clone(),
             priority: *priority,
-            // This makes the host wait for an answer, so that it knows which messages it must send again.
+            // Makes the host wait for the answer to `PersistAfter`, so that it knows which messages it must send again.
             persist_after_sync: true,
             template: Some(config.template()),
         };
@@ -174,7 +174,7 @@ impl Life {
                     };
                     match failed {
                         None => {
-                            // The host calls a plugin only after it has printed this line.
+                            // The host waits for this line before it calls the plugin, or until the warm-up time has passed.
                             say(&format!("{no}: auth success"));
                             if news && *is_set_up {
                                 self.tell_configured();
@@ -194,7 +194,7 @@ impl Life {
 
     fn configure(&self, sent: &[u8]) -> std::result::Result<(), String> {
         let config = self.plugin.config.with(sent);
-        config.map(|config| self.host.configured(config)).inspect_err(|err| say(&format!("the configuration is not taken over: {err}")))
+        config.map(|config| self.host.configured(config)).inspect_err(|err| say(&format!("the configuration was rejected: {err}")))
     }
 
     fn tell_configured(&self) {
@@ -221,8 +221,8 @@ impl Life {
         Ok(())
     }
 
-    /// Runs the handler of a request in a separate task, so that a panic ends only this task. `answer`: id of the request, and the queue for its
-    /// answer.
+    /// Runs the handler of a request in a separate task, so that a panic ends only this task. `answer` has the id of the request and the queue for
+    /// its response. It is `None` if the host expects no response.
     fn serve(&self, path: &str, body: Bytes, answer: Option<(u64, mpsc::Sender<Bytes>)>, lanes: &mut Lanes) {
         let (lane, work) = match path {
             "/stop" => (None, Some(nothing())),
@@ -270,14 +270,14 @@ impl Life {
     }
 }
 
-/// For each lane, the end of its last task. The next task in the lane waits for it.
+/// A *lane* is a sequence of tasks that must run in order. For each lane, this map has a receiver that completes when the lane's last task has ended.
 type Lanes = HashMap<String, oneshot::Receiver<()>>;
 
-/// Adds a task to a lane. Returns a receiver for the end of the previous task, and a sender that reports the end of this task when it is dropped.
+/// Adds a task to a lane. Returns a receiver that completes when the previous task has ended, and a sender that the new task must drop when it ends.
 fn take_turn(lanes: &mut Lanes, lane: String) -> (oneshot::Receiver<()>, oneshot::Sender<()>) {
     lanes.retain(|_, last| matches!(last.try_recv(), Err(oneshot::error::TryRecvError::Empty)));
     let (done, is_done) = oneshot::channel();
-    // Without a previous task, return a receiver whose sender is dropped.
+    // If the lane has no previous task, return a receiver that completes at once.
     let before = lanes.insert(lane, is_done).unwrap_or_else(|| oneshot::channel().1);
     (before, done)
 }
@@ -299,7 +299,8 @@ impl Does {
         does.into_iter().filter(|(_, does)| *does).map(|(name, _)| name.to_owned()).collect()
     }
 
-    /// Returns the work for a request, and its lane. Work in the same lane is done in order. `None`: the plugin has no handler for the request.
+    /// Returns the lane of a request, and the future that handles it. Requests in the same lane are handled in order. The future is `None` if the
+    /// plugin has no handler for the request, or if the request cannot be decoded.
     fn work(&self, host: &Host, path: &str, body: Bytes) -> (Option<String>, Option<Answer<Bytes>>) {
         let host = host.clone();
         match path {

@@ -1,4 +1,4 @@
-//! Encodes and decodes the recorded frames of the protocol, and truncates them at every position.
+//! Encodes and decodes the recorded frames of the protocol, and splits each frame at every position.
 
 use serde_json::Value;
 
@@ -37,7 +37,7 @@ fn described(vector: &Value) -> Envelope {
     }
 }
 
-/// Returns all complete frames, and the error that ended them.
+/// Returns all complete frames in `bytes`, and the error that stopped the parsing, if there was one.
 fn take_all(bytes: &mut BytesMut) -> (Vec<Frame>, Option<Broken>) {
     let mut frames = Vec::new();
     loop {

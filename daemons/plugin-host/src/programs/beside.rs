@@ -1,5 +1,5 @@
-//! Links to the files next to the programs. With the original WuKongIM server, plugins run in the folder of their program, and read files there. Here
-//! each plugin runs in its own folder, the only one where it may write. So that folder gets links to these files.
+//! Symbolic links to the files next to the plugin programs. With the original WuKongIM server, a plugin runs in the folder of its program and reads
+//! files from there. With this server, each plugin runs in its own data folder. So that folder gets a link to each of these files.
 
 use std::fs;
 use std::io;
@@ -8,8 +8,8 @@ use std::path::Path;
 
 use super::folder::ENDING;
 
-/// Updates the links in the plugin's folder `own`. They lead to the files in the folder `programs`, except to the folder `data`. If the plugin has
-/// written a file with the same name, its file stays.
+/// Creates a link in the plugin's folder `own` for each entry of the folder `programs`, and removes broken links. Programs, hidden files and the
+/// folder `data` get no link. A file that already exists in `own` is never replaced.
 pub(crate) fn link(programs: &Path, data: &Path, own: &Path) -> io::Result<()> {
     for entry in fs::read_dir(own)? {
         let link = entry?.path();

@@ -1,4 +1,5 @@
-//! Caretaker of a program: starts its process, watches it, ends it, and restarts it. There is one task for each program.
+//! The *caretaker* of a plugin program is the task that starts its process, watches it, stops it, and restarts it. Each program has its own
+//! caretaker.
 
 use std::fs;
 use std::io;
@@ -66,7 +67,7 @@ pub(crate) struct Care {
 }
 
 impl Care {
-    /// Runs a program until it must end for good.
+    /// Runs a program, and restarts it when needed, until its file is removed or the host stops.
     pub(crate) async fn look_after(&self, program: &Arc<Program>) {
         let mut wishes = program.wish.subscribe();
         let mut pauses = Pauses::default();
@@ -112,7 +113,7 @@ impl Care {
         wish.held.clone().or_else(|| folder::misfit(&program.name)).or_else(locked)
     }
 
-    /// Runs a program until its process ends. Returns why it ended, or `None` if it was asked to.
+    /// Runs a program until its process ends. Returns the reason for the end, or `None` if the host has stopped it on purpose.
     async fn run(&self, program: &Arc<Program>, wish: &Wish, wishes: &mut watch::Receiver<Wish>) -> Option<String> {
         let (mut child, pid, mut output) = match self.start(program) {
             Ok(started) => started,
@@ -121,7 +122,7 @@ impl Care {
         program.is_now(Some(Process { pid, started_at_ms: unix_ms() }));
         tracing::info!(program = program.name, pid, "plugin started");
         let ended = self.tend(program, wish, wishes, &mut child, pid).await;
-        // Also ends the child processes of the program.
+        // Kill the whole process group, so that no child process of the plugin is left.
         proc::signal(pid, Signal::KILL);
         // Read the remaining output. All processes that could write to the pipe have ended.
         timeout(OUTPUT_WITHIN, async { while output.join_next().await.is_some() {} }).await.ok();
@@ -135,7 +136,7 @@ impl Care {
         let data = rules.data.join(program.no().as_deref().unwrap_or_else(|| folder::stem(&program.name)));
         fs::create_dir_all(&data)?;
         if let Err(err) = beside::link(&rules.folder, &rules.data, &data) {
-            tracing::warn!(program = program.name, %err, "files beside the program are not there for it");
+            tracing::warn!(program = program.name, %err, "files next to the program cannot be linked into its data folder");
         }
         let start = Start {
             program: &rules.folder.join(&program.name),
@@ -202,7 +203,7 @@ impl Care {
         }
     }
 
-    /// Ends a process. It may finish its calls, and is asked to stop. If this does not help, it gets SIGTERM, and finally SIGKILL.
+    /// Stops a process. It may finish its calls, and then gets a `/stop` request. If it does not exit, it gets SIGTERM, and finally SIGKILL.
     async fn stop(&self, child: &mut Child, pid: u32) {
         let asked = self.host.retire(pid).await;
         if asked && timeout(self.rules.stop_within, child.wait()).await.is_ok() {
@@ -224,6 +225,6 @@ fn last_words(status: io::Result<ExitStatus>) -> String {
             (Some(code), _) => format!("it ended with code {code}"),
             (None, signal) => format!("it was ended by signal {}", signal.unwrap_or_default()),
         },
-        Err(err) => format!("its end was not seen: {err}"),
+        Err(err) => format!("its exit status cannot be read: {err}"),
     }
 }

@@ -1,5 +1,5 @@
-//! Starts the process of a plugin. The host starts its own program, which prepares the process and then executes the plugin. So the preparation is
-//! ordinary code. It would not be safe between fork and exec.
+//! Starts the process of a plugin. The host starts its own program as a helper, which prepares the process and then executes the plugin. So the
+//! preparation runs as ordinary code. It would not be safe to run it between `fork` and `exec`.
 
 use std::ffi::OsString;
 use std::io::{self, Write as _};
@@ -18,10 +18,10 @@ use crate::limits::NICE;
 const OURS: [&str; 7] =
     ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS", "LISTEN_PID", "LISTEN_FDNAMES", "CREDENTIALS_DIRECTORY"];
 
-/// Command line of the process that becomes a plugin.
+/// Command line of the helper process that executes a plugin.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Become {
-    /// The host: the plugin ends with it.
+    /// Process id of the plugin host. The plugin is killed when the host ends.
     #[arg(long)]
     host: i32,
     /// The only folder that the plugin may write to.
@@ -53,7 +53,7 @@ impl Become {
         if let Some(folder) = &self.writes
             && let Err(err) = fence(folder)
         {
-            return format!("writing cannot be narrowed to {}: {err}", folder.display());
+            return format!("write access cannot be limited to {}: {err}", folder.display());
         }
         let mut words = self.program.into_iter();
         let program = words.next().unwrap_or_default();
@@ -89,8 +89,8 @@ pub(crate) struct Start<'a> {
 }
 
 impl Start<'_> {
-    /// Returns the command. Start it on the main thread, because the kernel ends the plugin together with the thread that started it. The plugin runs
-    /// in its data folder, in its own process group, and without the daemon's environment variables.
+    /// Returns the command. Spawn it on the main thread, because the kernel kills the plugin when the spawning thread ends. The plugin runs in its
+    /// data folder, in its own process group, and without the daemon's own environment variables.
     pub(crate) fn command(&self, inherited: &Env) -> tokio::process::Command {
         // This path also works after an upgrade has replaced the file.
         let mut command = Command::new("/proc/self/exe");

@@ -1,4 +1,5 @@
-//! Finds the programs in the plugin folder, and decides when a changed file is complete. [`scan`] reads the folder, and [`Folder`] decides.
+//! Finds the programs in the plugin folder, and detects when a changed file is completely written. [`scan`] reads the folder, and [`Folder`] compares
+//! each result with the previous one.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +15,7 @@ use crate::limits::SETTLED_AFTER;
 /// File extension of programs.
 pub(crate) const ENDING: &str = ".wkp";
 
-/// Properties of a program file. A new inode means a new program, because Linux does not allow writing to the file of a running program.
+/// Metadata of a program file. Replacing a running program always changes the inode, because Linux does not allow writing to its file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Stamp {
     pub(crate) inode: u64,
@@ -24,7 +25,7 @@ pub(crate) struct Stamp {
     written: (i64, i64),
 }
 
-/// A change of a file that is now complete.
+/// A change in the folder. A new or changed file is reported only when it is completely written.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Change {
     /// A program is new, or its content or mode has changed.
@@ -47,8 +48,8 @@ struct File {
 }
 
 impl Folder {
-    /// Compares the files with those of the last call. Returns the completed changes, and whether a file is still being written. Incomplete programs
-    /// must not be started.
+    /// Compares the files with those of the last call. Returns the changes, and true if a file is still being written. Such a file is not reported
+    /// yet, because it must not be started.
     pub(crate) fn look(&mut self, found: BTreeMap<String, Stamp>, now: Instant, now_ms: i64) -> (Vec<Change>, bool) {
         let gone: Vec<_> = self.files.keys().filter(|name| !found.contains_key(*name)).cloned().collect();
         self.files.retain(|name, _| found.contains_key(name));
@@ -62,7 +63,7 @@ impl Folder {
             if file.told {
                 continue;
             }
-            // If the file was last written a while ago, it was complete before it was moved here.
+            // A file with an old modification time is complete: it was written elsewhere and then moved here.
             let written_ms = stamp.written.0.saturating_mul(1000) + stamp.written.1 / 1_000_000;
             let old = Duration::from_millis(u64::try_from(now_ms - written_ms).unwrap_or(0)) >= SETTLED_AFTER;
             if old || now >= file.since + SETTLED_AFTER {
@@ -122,7 +123,7 @@ pub(crate) fn stem(name: &str) -> &str {
     parts(name).0
 }
 
-/// Returns the reason why a program cannot run on this machine, if its file name says so.
+/// Returns an error text if the file name shows that the program is built for another operating system or processor.
 pub(crate) fn misfit(name: &str) -> Option<String> {
     let (os, arch) = parts(name).1.filter(|made_for| *made_for != machine())?;
     let (our_os, our_arch) = machine();

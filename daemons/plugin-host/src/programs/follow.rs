@@ -21,10 +21,10 @@ const THREAD_STACK_BYTES: usize = 64 << 10;
 
 static UNREADABLE: RateLimited = RateLimited::every(Duration::from_secs(60));
 
-/// Reports the existing programs in `folder`, and then every change. With `further` = false it reports only the existing ones.
+/// Calls `tell` for each existing program in `folder`. If `further` is true, it then keeps watching, and calls `tell` for every change.
 pub(crate) async fn follow(folder: &Path, further: bool, tell: impl Fn(Change)) {
     let word =
-        word_of(folder).inspect_err(|err| tracing::warn!(folder = %folder.display(), %err, "changes of plugins are looked for")).ok();
+        word_of(folder).inspect_err(|err| tracing::warn!(folder = %folder.display(), %err, "inotify failed: polling the folder")).ok();
     let mut known = Folder::default();
     loop {
         let path = folder.to_owned();
@@ -44,7 +44,7 @@ pub(crate) async fn follow(folder: &Path, further: bool, tell: impl Fn(Change)) 
             }
         };
         if moves {
-            // Do not wait for events here, because a file that is being written causes them all the time.
+            // Poll instead of waiting for events, because a file that is being written causes events all the time.
             sleep(LOOK_WHILE_WRITTEN).await;
         } else if !further {
             return;
@@ -56,7 +56,7 @@ pub(crate) async fn follow(folder: &Path, further: bool, tell: impl Fn(Change)) 
     }
 }
 
-/// Starts a thread that waits until the kernel reports changes of a folder. It signals each change through the returned value.
+/// Starts a thread that watches a folder with inotify. The returned [`Notify`] is signalled after each change.
 fn word_of(folder: &Path) -> io::Result<Arc<Notify>> {
     let events = inotify::init(CreateFlags::CLOEXEC)?;
     let changes = WatchFlags::CREATE | WatchFlags::MODIFY | WatchFlags::ATTRIB | WatchFlags::MOVE | WatchFlags::DELETE;
@@ -77,7 +77,7 @@ fn word_of(folder: &Path) -> io::Result<Arc<Notify>> {
 mod tests {
     use super::*;
 
-    /// Without these events, a new program would start some seconds later.
+    /// Without inotify events, a new program would start only at the next periodic scan, some seconds later.
     #[tokio::test]
     async fn the_kernel_tells_of_what_comes_and_goes() {
         let dir = tempfile::tempdir().unwrap();

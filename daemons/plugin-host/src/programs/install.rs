@@ -24,7 +24,7 @@ pub(crate) enum InstallError {
     Status(StatusCode),
     #[error("it has more than {} MB", PROGRAM_BYTES_MAX >> 20)]
     TooLarge,
-    #[error("what came is no program for this machine ({}-{})", machine().0, machine().1)]
+    #[error("the download is not a program for this machine ({}-{})", machine().0, machine().1)]
     NoProgram,
     #[error("it has the checksum {0}, not the one that was asked for")]
     Checksum(String),
@@ -47,7 +47,7 @@ fn chain(err: &reqwest::Error) -> String {
 /// How a download connects, for error texts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Way {
-    /// Through the proxy that this variable of `plugin.env` names.
+    /// Through the proxy from the variable with this name in `plugin.env`.
     Proxy(String),
     Direct,
 }
@@ -129,12 +129,12 @@ pub(crate) async fn install(source: &Source, folder: &Path, env: &[(String, Stri
 
 async fn fetch(source: &Source, draft: &Path, env: &[(String, String)]) -> Result<(), InstallError> {
     let way = proxy_for(env, source.url.scheme()).map_or(Way::Direct, |(name, _)| Way::Proxy(name.to_owned()));
-    // Remove the address from the error, because it may contain a key.
+    // Remove the URL from the error, because it may contain a secret.
     let failed = |err: reqwest::Error| InstallError::Http { way: way.clone(), err: err.without_url() };
     // The error is ignored: it means that a provider is already installed.
     drop(rustls::crypto::ring::default_provider().install_default());
     let client = Client::builder().connect_timeout(INSTALL_CONNECT_WITHIN).timeout(INSTALL_WITHIN).redirect(Policy::custom(no_less_safe));
-    // Do not load the system's certificates for http. If they are missing, only https fails, with a clear error.
+    // Do not load the system's certificates for an http URL. So a machine without certificates can still download over http.
     let client = if source.url.scheme() == "http" { client.tls_certs_only([]) } else { client };
     let client = proxies(env).map_err(failed)?.into_iter().fold(client, ClientBuilder::proxy).build().map_err(failed)?;
     let mut answer = client.get(source.url.clone()).send().await.map_err(failed)?;
@@ -176,7 +176,7 @@ async fn fetch(source: &Source, draft: &Path, env: &[(String, String)]) -> Resul
 /// Refuses redirects from https to http, because somebody could modify the program on the way.
 fn no_less_safe(attempt: Attempt<'_>) -> Action {
     if leaves_tls(attempt.previous(), attempt.url()) {
-        return attempt.error("the server leads from https to http, where anybody could change the program");
+        return attempt.error("the server redirects from https to http, where anybody could change the program");
     }
     if attempt.previous().len() > INSTALL_REDIRECTS_MAX { attempt.error("too many redirects") } else { attempt.follow() }
 }
@@ -185,10 +185,10 @@ fn leaves_tls(before: &[Url], next: &Url) -> bool {
     next.scheme() == "http" && before.iter().any(|url| url.scheme() == "https")
 }
 
-/// Size of an ELF header up to the field with the machine. Unit: bytes.
+/// Size of an ELF header up to and including the field `e_machine`. Unit: bytes.
 const HEAD_BYTES: usize = 20;
 
-/// Whether a file begins like an ELF program for this machine. The number of the processor is in the byte order of the machine.
+/// True if `head` is the start of an ELF file for this machine's processor. The field `e_machine` is read in the native byte order.
 fn is_program(head: &[u8]) -> bool {
     let wanted: u16 = match machine().1 {
         "amd64" => 62,

@@ -1,4 +1,4 @@
-//! All programs in the plugin folder, and what the host and operators do with them.
+//! Keeps the list of all programs in the plugin folder, and starts, stops, installs and removes them for the host and for operators.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -93,14 +93,14 @@ impl Keeper {
         program
     }
 
-    /// Whether the file of the program was removed. Then this also removes the program from the list.
+    /// Returns true if the program must end permanently, and in that case removes it from the list.
     fn is_over(&self, program: &Program) -> bool {
         let mut programs = self.programs.lock();
         let over = program.wish.borrow().stamp.is_none();
         if over {
             programs.remove(&program.name);
-            // Programs that were held back because of this one can start now. This must wait for the end of its process, otherwise they would be held
-            // back again.
+            // Programs that were blocked because they have the same `plugin_no` as this one can start now. If they had been released before this
+            // process ended, they would have been blocked again.
             for program in programs.values() {
                 program.wish.send_if_modified(|wish| wish.held.take().is_some());
             }
@@ -143,8 +143,8 @@ impl Keeper {
         self.programs.lock().values().find(is_it).cloned()
     }
 
-    /// Returns the data folders of a plugin: the one named after its `plugin_no`, and the one named after its file, which it used before its first
-    /// registration.
+    /// Returns the data folders of a plugin. One is named after its `plugin_no`. The other is named after its file, and was used before the first
+    /// registration. The second folder is omitted if another plugin may use it.
     fn folders(&self, no: &str, file: Option<&str>) -> Vec<PathBuf> {
         let mut names = vec![no];
         if let Some((file, stem)) = file.map(|file| (file, folder::stem(file))) {
@@ -158,13 +158,13 @@ impl Keeper {
     fn must_find(&self, no: &str) -> Result<Arc<Program>, Status> {
         let is_known = || self.host.get().is_some_and(|host| host.registry().get(no).is_some());
         self.find(no).ok_or_else(|| match is_known() {
-            true => Status::failed_precondition("the plugin was started by hand: end and start it there"),
+            true => Status::failed_precondition("the plugin was started by hand: the host does not manage its process"),
             false => Status::not_found("plugin not found"),
         })
     }
 
-    /// Handles a registration by a process that this host did not start. If the process runs a program of the plugin folder, an earlier host has
-    /// started it, and it is ended.
+    /// Handles a registration from a process that this host did not start. If the process runs a program from the plugin folder, it is left over from
+    /// an earlier host, and is terminated. Otherwise somebody started it by hand, and it keeps running.
     fn stranger(&self, no: &str, pid: u32) {
         let ours = proc::program(pid).is_some_and(|program| program.parent() == Some(&self.rules.folder));
         if !ours {
@@ -172,7 +172,7 @@ impl Keeper {
             return;
         }
         let Some(process) = proc::open(pid) else { return };
-        tracing::warn!(no, pid, "plugin of an earlier host is ended");
+        tracing::warn!(no, pid, "terminating a plugin that an earlier host has started");
         self.tasks.spawn(async move {
             // The error is ignored: it means that the process is gone.
             pidfd_send_signal(&process, Signal::TERM).ok();
@@ -250,7 +250,7 @@ impl Programs for Keeper {
     }
 
     async fn enabled(&self, no: &str) -> Result<(), Status> {
-        // This makes the caretaker read the record again.
+        // Increasing `round` wakes the program's task, which then checks whether the plugin is enabled.
         if let Some(program) = self.find(no) {
             program.wish.send_modify(|wish| wish.round = wish.round.wrapping_add(1));
         }
@@ -267,7 +267,7 @@ impl Programs for Keeper {
         let name = program.as_ref().map(|program| program.name.clone());
         if let Some(program) = program {
             program.wish.send_modify(|wish| wish.stamp = None);
-            // This always ends, because each step of ending a process has a timeout.
+            // This wait is bounded, because each step of stopping a process has a timeout.
             program.process.subscribe().wait_for(Option::is_none).await.ok();
             let file = self.rules.folder.join(&program.name);
             fs::remove_file(&file).await.or_else(missing).map_err(|err| failed("its program", &err))?;

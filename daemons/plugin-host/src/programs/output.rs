@@ -1,4 +1,4 @@
-//! Reads the output of a process line by line. If there is too much output, it is read more slowly, and only this plugin has to wait.
+//! Reads the output of a plugin process line by line. The read rate is limited, so a plugin that prints too much slows down only itself.
 
 use std::time::Duration;
 

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use crate::limits::{CRASH_LOOP_PAUSE, CRASHES_MAX, CRASHES_WITHIN, HEALTHY_AFTER, START_PAUSE_MAX, START_PAUSE_MIN};
 
-/// Recent ends of one program, and its next pause.
+/// Times of a program's recent crashes, and the pause before its next restart.
 #[derive(Debug)]
 pub(crate) struct Pauses {
     next: Duration,

@@ -13,13 +13,13 @@ fn known(pid: u32) -> Option<Pid> {
     i32::try_from(pid).ok().and_then(Pid::from_raw)
 }
 
-/// Returns the leader of a process group. For a child process of a plugin, this is the plugin.
+/// Returns the leader of the process group of `pid`. For a child process of a plugin, this is the plugin's process.
 pub(crate) fn leader(pid: u32) -> Option<u32> {
     let leader = getpgid(Some(known(pid)?)).ok()?;
     u32::try_from(leader.as_raw_nonzero().get()).ok()
 }
 
-/// Sends a signal to a process and its child processes. It is not an error if they are gone.
+/// Sends a signal to the whole process group of `leader`. Errors are ignored, because the processes may be gone.
 pub(crate) fn signal(leader: u32, signal: Signal) {
     if let Some(group) = known(leader) {
         kill_process_group(group, signal).ok();

@@ -1,4 +1,4 @@
-//! One program in the plugin folder: its wanted state, and information about its process.
+//! One program in the plugin folder: its desired state, and information about its process.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,21 +14,21 @@ use crate::limits::{HEALTHY_AFTER, LINES_KEPT, LINES_LOGGED_PER_S};
 
 const HEALTHY_AFTER_MS: i64 = HEALTHY_AFTER.as_secs().cast_signed() * 1000;
 
-/// Wanted state of a program, which its caretaker follows.
+/// Desired state of a program. The task that supervises the program starts and stops its process to match this state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Wish {
-    /// File to run; `None`: the program must end for good.
+    /// Metadata of the file to run. `None`: the program must end permanently.
     pub(crate) stamp: Option<Stamp>,
     /// Increases with each request for a restart.
     pub(crate) round: u32,
-    /// Reason why the program must not run now: another one with the same `plugin_no` is running.
+    /// If set, the program must not run, because another program with the same `plugin_no` is running. The value is the error text.
     pub(crate) held: Option<String>,
     /// Process that must be killed, and the reason.
     pub(crate) condemned: Option<(u32, String)>,
 }
 
 impl Wish {
-    /// Whether a process must end that was started when the wanted state was `earlier`.
+    /// True if a process that was started under the desired state `earlier` must be stopped under this one.
     pub(crate) fn replaces(&self, earlier: &Self) -> bool {
         let inode = |wish: &Self| wish.stamp.map(|stamp| stamp.inode);
         inode(self) != inode(earlier) || self.round != earlier.round || self.held.is_some()
@@ -58,11 +58,11 @@ struct Seen {
     no: Option<String>,
     /// Reason why the program is not running, or why it ended last time.
     error: String,
-    /// Reason of the last end. It is also shown after the restart.
+    /// Reason why the last process ended. It is still shown after the restart.
     ended: String,
     restarts: u32,
     lines: VecDeque<String>,
-    /// Start of the current second, and the number of lines since then. Limits the log.
+    /// Start of the current second, and the number of output lines since then. Used to limit the log rate.
     logged: (Instant, u32),
 }
 
@@ -90,13 +90,13 @@ impl Program {
         self.seen.lock().error.clone()
     }
 
-    /// Records why the program is not running. Empty: it is not supposed to run.
+    /// Records why the program is not running. An empty text means that this is not an error.
     pub(crate) fn rests(&self, why: String) {
         let mut seen = self.seen.lock();
         (seen.error, seen.ended) = (why, String::new());
     }
 
-    /// Records that the process has ended by itself or was killed. `pause`: text that is shown until the restart, if it differs from `why`.
+    /// Records that the process has exited or was killed. If `pause` is set, operators see that text instead of `why` until the restart.
     pub(crate) fn died(&self, why: String, pause: Option<String>) {
         let mut seen = self.seen.lock();
         (seen.error, seen.ended) = (pause.unwrap_or_else(|| why.clone()), why);
@@ -152,7 +152,8 @@ impl Program {
             status => status,
         };
         plugin.set_status(status);
-        // An error of a call is newer, so it has priority. After the process has run well for a while, the end of the previous one no longer matters.
+        // If the plugin already shows the error of a call, keep it, because it is newer. Hide the previous crash once the process has run for a
+        // while.
         let healthy = process.is_some_and(|process| unix_ms() - process.started_at_ms >= HEALTHY_AFTER_MS);
         if plugin.last_error.is_empty() && !healthy {
             plugin.last_error.clone_from(&seen.error);

@@ -17,7 +17,7 @@ pub(super) async fn http(host: &Host, caller: &str, request: kit::ForwardHttpReq
     if request.to_node_id != 0 && request.to_node_id != here {
         return Err(Refusal::error("node not found"));
     }
-    // The Go kit leaves this field empty when the plugin means itself.
+    // The Go kit leaves `plugin_no` empty when a plugin calls its own routes.
     let no = if request.plugin_no.is_empty() { caller } else { &request.plugin_no };
     let deadline = Instant::now() + ANSWER_WITHIN;
     let callee = tokio::time::timeout_at(deadline, host.callee(no)).await.map_err(|_| Refusal::error("plugin not running"))?;

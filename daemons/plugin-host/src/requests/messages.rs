@@ -25,7 +25,7 @@ pub(super) struct Outgoing {
     pub(super) client_msg_no: String,
     pub(super) header: kit::Header,
     pub(super) payload: Bytes,
-    /// Whether the text follows in events.
+    /// True for the first message of a stream, whose text is added later by events.
     pub(super) is_stream: bool,
 }
 
@@ -70,13 +70,13 @@ impl Outgoing {
     }
 }
 
-/// Returns the sender in a request, or the system account if there is none.
+/// Returns `from_uid`, or the system account if it is empty.
 pub(super) fn sender(from_uid: &str) -> String {
     let from_uid = from_uid.trim();
     if from_uid.is_empty() { SYSTEM_UID } else { from_uid }.to_owned()
 }
 
-/// Returns the message number in a request, or a new one. It makes the request safe to repeat, because the message is stored only once.
+/// Returns `client_msg_no`, or a random number if it is empty. The number makes the request idempotent: a repeated message is stored only once.
 pub(super) fn number(client_msg_no: &str) -> Result<String, Refusal> {
     if !client_msg_no.trim().is_empty() {
         return Ok(client_msg_no.to_owned());
@@ -140,7 +140,8 @@ pub(super) async fn stored(host: &Host, request: kit::ChannelMessageBatchReq) ->
             fits
         };
         let room = messages.iter().take_while(fits).count();
-        // If a reply has as many messages as its limit, the plugin asks for more. So lower the limit to the number of messages that fit.
+        // A plugin asks for the next page only if the reply has `limit` messages. So if the page is cut, lower `limit` to the number of messages in
+        // it.
         let limit = if bytes < MESSAGES_BYTES { limit } else { u32::try_from(room).unwrap_or(limit) };
         messages.truncate(room);
         let kit::ChannelMessageReq { channel_id, channel_type, start_message_seq, .. } = asked;
@@ -179,7 +180,7 @@ async fn page(host: &Host, asked: &kit::ChannelMessageReq, limit: u32) -> Result
     synced.messages.into_iter().map(message).collect()
 }
 
-/// Returns the conversations of a user, by internal channel ids.
+/// Returns the channels of a user's conversations, with their internal ids.
 pub(super) async fn conversations(host: &Host, request: kit::ConversationChannelReq) -> Result<kit::ConversationChannelResp, Refusal> {
     if request.uid.trim().is_empty() {
         return Err(Refusal::error("uid is empty"));

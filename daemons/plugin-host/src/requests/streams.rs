@@ -1,7 +1,7 @@
 //! Streams: texts that plugins send in pieces (`docs/protocol/plugins.md` §8.8).
 //!
-//! A stream is a stored message whose text follows in events, like the streams of backends. It is identified by its message number, so a plugin can
-//! continue it after a restart of the host.
+//! A stream is a stored message whose text is added later by events, like the streams of backends. Its id is the client message number, so a plugin
+//! can continue the stream after a restart of the host.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use super::messages::{Outgoing, number, sender};
 use crate::host::Host;
 use crate::limits::{STREAM_IDLE, STREAM_ORPHAN, STREAMS_MAX};
 
-/// Interval at which abandoned streams are looked for.
+/// Interval at which the host checks for abandoned streams.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Open streams.
@@ -37,7 +37,7 @@ struct Stream {
     from_uid: String,
     channel_id: String,
     channel_type: u32,
-    /// Id of the message. 0: the stream was opened before a restart of the host.
+    /// Id of the message. 0 if it is unknown, because the stream was opened before a restart of the host.
     message_id: i64,
     /// Time of the last write.
     written: Instant,
@@ -143,7 +143,7 @@ pub(super) async fn write(host: &Host, caller: &str, request: kit::StreamWriteRe
     Ok(kit::StreamWriteResp { message_id: stream.message_id, client_msg_no: no })
 }
 
-/// Closes a stream, if it is open. If this fails, the stream stays open, and is ended later because it is idle.
+/// Closes a stream, if it is open. If this fails, the stream stays open until its idle timeout.
 pub(super) async fn close(host: &Host, request: kit::StreamCloseReq) -> Result<(), Refusal> {
     let Some(stream) = host.streams().written(&request.stream_no) else { return Ok(()) };
     event(host, &request.stream_no, &stream, "stream.close", json!({"end_reason": 0})).await?;
@@ -154,7 +154,7 @@ pub(super) async fn close(host: &Host, request: kit::StreamCloseReq) -> Result<(
 
 /// Adds an event to the message of the stream.
 async fn event(host: &Host, no: &str, stream: &Stream, kind: &str, payload: Value) -> Result<(), Refusal> {
-    // All retries of this request have the same id, and no other event has it.
+    // A unique event id makes the request idempotent: all retries use the same id.
     let id = format!("{no}-{}", host.ids().next());
     let request = json!({
         "channel_id": stream.channel_id,

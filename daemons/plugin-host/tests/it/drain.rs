@@ -1,4 +1,4 @@
-//! Starts and stops one process.
+//! Tests how the plugin host process starts and stops.
 
 use std::io::Read;
 use std::path::Path;

@@ -8,11 +8,11 @@ use wk_proto::plugin::v1 as pb;
 
 use crate::programs::Running;
 
-/// Longer than it takes to detect a plugin that hangs, which is 20 s.
+/// Timeout of the tests. It must be longer than the 20 s that the host needs to detect a hung plugin.
 const DEADLINE: Duration = Duration::from_secs(90);
 
 impl Running {
-    /// Adds a plugin. `kind`: how it behaves.
+    /// Adds a test plugin to the plugin folder. `kind` selects its behaviour in [`guest`].
     fn invite(&self, kind: &str) {
         let me = std::env::current_exe().unwrap();
         let script = format!(
@@ -53,7 +53,7 @@ impl Running {
     }
 }
 
-/// Not a test, but the process of a plugin.
+/// Main function of the test plugins. It is declared as a test only so that this binary can run it.
 #[tokio::test]
 #[ignore = "a process that the tests below start"]
 async fn guest() {
@@ -168,7 +168,7 @@ async fn a_plugin_that_stands_still_is_ended_and_started_again() {
     assert_eq!((second.restarts, second.last_error.as_str()), (1, "it did not answer any more"));
 }
 
-/// Two files have the same `plugin_no`. The first one keeps running, and the second one replaces it after its removal.
+/// Two programs register with the same `plugin_no`. The first one keeps running. The second one takes over when the first file is removed.
 #[tokio::test]
 async fn of_two_programs_with_one_number_one_runs() {
     let mut running = Running::start(|_| {}).await;

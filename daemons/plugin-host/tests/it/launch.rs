@@ -1,4 +1,4 @@
-//! How a daemon is started by its supervisor: named descriptors, sealed configuration, nonce.
+//! Tests the start of a daemon by its supervisor, which passes named descriptors, the configuration in a sealed memfd, and an instance id.
 
 use std::fs::File;
 use std::io::Write;
@@ -30,7 +30,7 @@ fn sealed_config(config: &Config) -> OwnedFd {
 
 /// Starts the process like a supervisor. Returns it with its health socket.
 pub(crate) fn supervised(dir: &Path, errors: Stdio) -> (Child, PathBuf) {
-    // Use a folder of this test, because tests do not know the user's home folder.
+    // Keep all data in the test's own folder, and not in the user's home folder.
     let config = Config { root_dir: dir.join("root").display().to_string(), ..Config::default() };
     configured(dir, errors, &config)
 }
@@ -73,7 +73,7 @@ async fn a_supervised_launch_waits_for_activation() {
     assert_eq!(timeout(DEADLINE, ended).await.unwrap().unwrap().code(), Some(0));
 }
 
-/// After this exit code a daemon is not restarted. The other daemons use the same function to parse their command line.
+/// The supervisor does not restart a daemon after exit code 64. This test covers all daemons, because they share the parser of the command line.
 #[test]
 fn a_wrong_command_line_is_a_usage_error() {
     let code = |word: &str| Command::new(env!("CARGO_BIN_EXE_wk-plugin-host")).arg(word).output().unwrap().status.code();

@@ -1,4 +1,4 @@
-//! A plugin that sends the same bytes as the Go kit.
+//! Tests the host with a mock plugin that sends the same bytes as the Go kit.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -65,7 +65,7 @@ async fn a_plugin_connects_registers_and_is_listed() {
     let mut host = HostClient::new(wk_rpc::dial(dir.path().join("l.sock")).await.unwrap());
     let listed = host.list(pb::ListRequest::default()).await.unwrap().into_inner().plugins;
     let seen: Vec<_> = listed.iter().map(|plugin| (plugin.no.as_str(), plugin.status(), plugin.pid)).collect();
-    // There is no journal in this test, so a plugin that wants every stored message stays in this state.
+    // The status stays `Starting`: this plugin asks for stored messages, but the test has no cluster daemon that could provide them.
     assert_eq!(seen, [("wk.plugin.hello", pb::Status::Starting, std::process::id())]);
     drop(plugin);
     let gone =

@@ -1,4 +1,4 @@
-//! Tests programs in the plugin folder. Here they are scripts, which never register.
+//! Tests how the host runs the programs in the plugin folder. The programs are shell scripts, which never register as plugins.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -52,7 +52,7 @@ impl Running {
         fs::rename(draft, self.path(name)).unwrap();
     }
 
-    /// Returns a plugin as soon as `is_so` is true for it.
+    /// Waits until `is_so` is true for a plugin, and returns that plugin.
     pub(crate) async fn wait(&mut self, is_so: impl Fn(&pb::Plugin) -> bool) -> pb::Plugin {
         let began = Instant::now();
         loop {
@@ -122,7 +122,7 @@ async fn a_program_runs_as_long_as_its_file_is_there() {
         [format!("one --socket {dir}/plugin.sock --sandbox {dir}/plugins/plugindata/a"), "0".into(), "0".into(), "two".into()]
     );
     assert!(running.path("plugindata/a/mine").exists());
-    // This works only if the kernel supports Landlock.
+    // The write outside the data folder is denied only if the kernel supports Landlock, so accept both results.
     assert_eq!(running.path("a.wkp.not").exists(), !lines[5].contains("Permission denied"), "{lines:?}");
 
     fs::remove_file(running.path("a.wkp")).unwrap();
@@ -144,7 +144,7 @@ async fn a_program_that_cannot_run_says_why() {
     running.wait(|plugin| plugin.name.contains("darwin") && plugin.last_error.contains("made for darwin-arm64")).await;
     fs::rename(running.path("a-darwin-arm64.wkp"), running.path(".a")).unwrap();
     running.put("b.wkp", "echo bad luck >&2; exit 3");
-    // Each attempt to restart changes this state for a moment.
+    // Poll for the error status, because each restart attempt changes the status for a moment.
     let crashed = running.wait(|plugin| plugin.restarts > 0 && plugin.status() == pb::Status::Error).await;
     assert_eq!(crashed.last_error, "it ended with code 3");
     assert_eq!(running.lines("b.wkp", 1).await[0], "bad luck");
@@ -178,7 +178,7 @@ async fn a_program_that_runs_again_has_no_old_reason() {
     assert_eq!(running.wait(|plugin| plugin.pid != 0).await.last_error, "");
 }
 
-/// With the original WuKongIM server, plugins run in the folder of their program.
+/// The plugin can read files next to its program by a relative path, as with the original WuKongIM server.
 #[tokio::test]
 async fn a_program_writes_where_it_works_and_reads_what_lies_beside_it() {
     let mut running = Running::start(|_| {}).await;
@@ -189,7 +189,7 @@ async fn a_program_writes_where_it_works_and_reads_what_lies_beside_it() {
     assert!(running.path("plugindata/a/out.txt").exists());
 }
 
-/// Serves a program for this machine, and answers 404 if the path contains `none`. Returns the address.
+/// Starts an HTTP server that returns a program for this machine, or 404 if the path contains `none`. Returns its URL.
 fn server() -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -202,7 +202,7 @@ fn server() -> String {
             let body = if path.contains("page") { b"<html>".to_vec() } else { fs::read("/bin/true").unwrap() };
             let status = if path.contains("none") { "404 Not Found" } else { "200 OK" };
             let head = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", body.len());
-            // A client that has read the header of an error may be gone.
+            // Ignore write errors: the client may disconnect as soon as it has read an error status.
             drop(stream.write_all(head.as_bytes()).and_then(|()| stream.write_all(&body)));
         }
     });
@@ -227,7 +227,7 @@ async fn a_program_is_fetched_whole_and_checked_or_not_at_all() {
         Ok(format!("new-linux-{}.wkp", if cfg!(target_arch = "x86_64") { "amd64" } else { "arm64" }))
     );
     assert!(install("none.wkp").await.unwrap_err().contains("404"));
-    assert!(install("page.wkp").await.unwrap_err().contains("no program for this machine"));
+    assert!(install("page.wkp").await.unwrap_err().contains("not a program for this machine"));
     assert!(install("sum.wkp#sha256=00").await.unwrap_err().contains("checksum"));
     let left: Vec<_> = fs::read_dir(running.path("")).unwrap().map(|file| file.unwrap().file_name()).collect();
     assert!(left.iter().all(|name| name == "plugindata" || name.to_string_lossy().starts_with("new-")), "{left:?}");

@@ -131,7 +131,7 @@ mod tests {
         }
         let (other, _) = authority.issue().unwrap();
         let found = found(&other, &key, "");
-        assert!(levels(&found) == [Level::Error] && found[0].text.contains("key.pem is not that of"), "{found:?}");
+        assert!(levels(&found) == [Level::Error] && found[0].text.contains("key.pem does not match"), "{found:?}");
     }
 
     #[test]

@@ -15,7 +15,8 @@ use crate::pair::{Files, Notice, Pair, PairError};
 
 /// Interval at which the files are read.
 const READ_EVERY: Duration = Duration::from_secs(10);
-/// A renewal writes one file after the other. Files that do not match are read again after this time, before a problem is reported.
+/// If a new problem is found, the files are read again after this delay before it is reported. A renewal writes one file after the other, so they may
+/// not match for a moment.
 const SETTLE: Duration = Duration::from_secs(1);
 
 /// Certificate that is reloaded from its files. Cheap to clone; all clones share the certificate.
@@ -36,24 +37,24 @@ impl ResolvesServerCert for Inner {
 }
 
 impl Certificates {
-    /// Reads the files. When they are not usable, handshakes fail until they are. [`Certificates::follow`] reports the reason.
+    /// Reads the files. If they are not usable, handshakes fail until the files are fixed. [`Certificates::follow`] reports the problem.
     pub fn open(files: Files, now_s: u64) -> Self {
         let this = Self(Arc::new(Inner { files, used: ArcSwapOption::empty(), again: Notify::new() }));
         this.0.look(now_s);
         this
     }
 
-    /// Settings of a server that always uses the current certificate. `protocols` are offered by ALPN; when it is empty, none is negotiated.
+    /// Returns server settings that always use the current certificate. `protocols` are offered by ALPN. If the list is empty, ALPN is not used.
     ///
     /// # Panics
-    /// Never: the provider has cipher suites of both versions.
+    /// Never: the provider has cipher suites for TLS 1.2 and 1.3.
     pub fn server(&self, protocols: &[&str]) -> Arc<ServerConfig> {
         let builder = ServerConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions();
         let builder = builder.expect("the provider has cipher suites of TLS 1.2 and 1.3");
         let resolver: Arc<dyn ResolvesServerCert> = Arc::clone(&self.0) as _;
         let mut config = builder.with_no_client_auth().with_cert_resolver(resolver);
         config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
-        // A returning client shows its ticket, which saves a signature.
+        // Session tickets let a returning client resume its session, which saves the server a signature.
         match Ticketer::new() {
             Ok(ticketer) => (config.ticketer, config.send_tls13_tickets) = (ticketer, 1),
             Err(err) => tracing::warn!(%err, "tls sessions cannot be resumed"),
@@ -66,7 +67,8 @@ impl Certificates {
         self.0.again.notify_one();
     }
 
-    /// Watches the files forever. Calls `tell` with the problem of the certificate, or `None`, whenever it changes. The log has it too.
+    /// Reloads the files periodically, and never returns. When a problem appears or changes, it is logged and passed to `tell`. When it is gone,
+    /// `tell` gets `None`.
     ///
     /// # Cancel safety
     /// The current certificate stays in use.
@@ -82,7 +84,7 @@ impl Certificates {
                 match &notice {
                     Some(notice) if notice.serves => tracing::warn!(%notice, "certificate"),
                     Some(notice) => tracing::error!(%notice, "certificate"),
-                    None => tracing::info!("the certificate is in order again"),
+                    None => tracing::info!("the problem with the certificate is gone"),
                 }
                 tell(notice.as_ref());
                 told = notice;
@@ -111,7 +113,8 @@ impl Inner {
     }
 }
 
-/// Returns the certificate to use, and the problem to report. The old certificate stays in use while the new one is worse.
+/// Returns the certificate to use, and the problem to report. The old certificate stays in use if the new one cannot be read, or if the old one is
+/// valid now and the new one is not.
 fn choose(used: Option<Arc<Pair>>, read: Result<Arc<Pair>, PairError>, now_s: u64) -> (Option<Arc<Pair>>, Option<Notice>) {
     let refused = match read {
         Ok(new) => match &used {
@@ -123,7 +126,7 @@ fn choose(used: Option<Arc<Pair>>, read: Result<Arc<Pair>, PairError>, now_s: u6
         },
         Err(err) => Some(err.into()),
     };
-    let still = used.as_ref().map(|old| (old.holds(now_s), format!("; the one before is used on, it ends on {}", old.last_day())));
+    let still = used.as_ref().map(|old| (old.holds(now_s), format!("; still using the previous one, which ends on {}", old.last_day())));
     let notice = refused.map(|refused| match still {
         Some((serves, still)) => Notice { serves, next: refused.next + &still, ..refused },
         None => refused,

@@ -1,4 +1,4 @@
-//! A certificate with its chain and key, and its validity at a time.
+//! A certificate with its chain and private key, and checks of its validity.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -17,10 +17,10 @@ use crate::pem::{self, Lack};
 
 /// Maximum size of a file with a chain. Unit: bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// The expiry of a certificate is announced this long ahead. Unit: s.
+/// A warning is given this long before a certificate expires. Unit: s.
 const ENDING_S: u64 = 14 * 24 * 3600;
-/// Certificates that are valid for a few days are usually renewed when a third of their life is left. They are announced when less than this fraction
-/// (1/4) is left.
+/// For a short-lived certificate, the warning comes later: when less than `1 / ENDING_PART` of its lifetime is left. Such certificates are usually
+/// renewed when a third is left, so a normal renewal causes no warning.
 const ENDING_PART: u64 = 4;
 
 /// Paths of a certificate and its key.
@@ -43,7 +43,7 @@ pub enum PairError {
         /// The cause.
         source: io::Error,
     },
-    /// The file has another format than PEM.
+    /// The file is not in PEM format.
     #[error("{} is {}, not PEM", .file.display(), if *.format == "der" { "DER" } else { "PKCS #12" })]
     Format {
         /// The file.
@@ -69,14 +69,14 @@ pub enum PairError {
         /// Labels of the sections that were found.
         found: Vec<String>,
     },
-    /// X.509 version 1, which has no host names. No client accepts it.
+    /// The certificate is X.509 version 1, which cannot list host names. No client accepts it.
     #[error("the certificate in {} is of version 1, clients want version 3", .0.certificate.display())]
     Version(Files),
-    /// RSA key below 2048 bits, or a curve that clients do not support.
+    /// The key is not supported, for example RSA below 2048 bits, or an unusual curve.
     #[error("the key in {} is of a kind that cannot be used", .0.display())]
     Kind(PathBuf),
     /// The key does not belong to the certificate.
-    #[error("the key in {} is not that of the certificate in {}", .0.key.display(), .0.certificate.display())]
+    #[error("the key in {} does not match the certificate in {}", .0.key.display(), .0.certificate.display())]
     Mismatch(Files),
 }
 
@@ -89,11 +89,11 @@ impl PairError {
     pub fn cure(&self) -> String {
         match self {
             Self::Read { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {
-                "let the user of the node read it, and enter its folders".into()
+                "give the user that runs the node read access to the file and its folders".into()
             }
             Self::Read { .. } => "put it there, or name the right file in tls.certFile and tls.keyFile".into(),
             Self::Format { file, format: "pkcs12", .. } => {
-                format!("openssl pkcs12 -in {0} -nodes -out {0}.pem, which then is certFile and keyFile", file.display())
+                format!("openssl pkcs12 -in {0} -nodes -out {0}.pem, then use it as certFile and keyFile", file.display())
             }
             Self::Format { file, key, .. } => {
                 format!("openssl {} -inform der -in {1} -out {1}.pem", if *key { "pkey" } else { "x509" }, file.display())
@@ -123,7 +123,7 @@ impl PairError {
     }
 }
 
-/// Validity of a certificate at a time.
+/// Validity of a certificate at a given time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
     /// Not valid yet.
@@ -160,7 +160,7 @@ impl From<PairError> for Notice {
 }
 
 impl Notice {
-    /// Checks the certificate in these files and returns its problem. Unit: s since 1970.
+    /// Checks the certificate in these files, and returns its problem, if it has one. `now_s` is in seconds since 1970.
     pub fn of(files: &Files, now_s: u64) -> Option<Self> {
         Pair::read(files).map_or_else(|err| Some(err.into()), |pair| pair.notice(now_s))
     }
@@ -176,8 +176,8 @@ pub struct Pair {
 }
 
 impl Pair {
-    /// Reads both files. The order of certificates in the file does not matter: the chain begins with the certificate of the key, and the issuer
-    /// follows each certificate.
+    /// Reads both files. The certificates may be in any order. They are sorted into a chain that begins with the certificate of the private key, and
+    /// in which each certificate is followed by its issuer.
     ///
     /// # Errors
     /// [`PairError`]. Dates are not checked here: see [`Pair::standing`].
@@ -190,7 +190,7 @@ impl Pair {
         let mut all = found.into_iter().map(|der| Ok((parse(&der)?, der))).collect::<Result<Vec<_>, PairError>>()?;
         let own = |der: &CertificateDer<'static>| CertifiedKey::new(vec![der.clone()], Arc::clone(&signing)).keys_match().is_ok();
         let Some(leaf) = all.iter().position(|(_, der)| own(der)) else {
-            // The library does not check the key of a version 1 certificate.
+            // `keys_match` always fails for a version 1 certificate. Compare the keys here, to report the right error.
             let old = |(parsed, _): &(Certificate, CertificateDer<'_>)| {
                 let tbs = parsed.tbs_certificate();
                 let key = tbs.subject_public_key_info().to_der().ok();
@@ -205,7 +205,7 @@ impl Pair {
             issuer = other.tbs_certificate().issuer().clone();
             chain.push(der);
         }
-        // The remaining certificates may belong to a second path to a root.
+        // Keep the remaining certificates, because they may form a second path to a root.
         chain.extend(all.into_iter().map(|(_, der)| der));
         let validity = leaf.tbs_certificate().validity();
         let (from, until) = (validity.not_before.to_date_time(), validity.not_after.to_date_time());
@@ -222,12 +222,12 @@ impl Pair {
         self.certified.cert == other.certified.cert
     }
 
-    /// The last day on which it is valid.
+    /// Returns the last day on which the certificate is valid, as `YYYY-MM-DD`.
     pub fn last_day(&self) -> String {
         day(&self.until)
     }
 
-    /// Validity at a time. Unit: s since 1970.
+    /// Returns the validity at the time `now_s`, in seconds since 1970.
     pub fn standing(&self, now_s: u64) -> Standing {
         let (from, until) = (self.from.unix_duration().as_secs(), self.until.unix_duration().as_secs());
         let ending = ENDING_S.min(until.saturating_sub(from) / ENDING_PART);

@@ -20,11 +20,11 @@ pub(crate) enum Lack {
 /// A PEM section.
 struct Section<'a> {
     label: &'a str,
-    /// Text between the first and the last line. `None`: the last line is missing.
+    /// Text between the BEGIN line and the END line. `None`: the END line is missing.
     body: Option<&'a str>,
 }
 
-/// All certificates of a file, in its order.
+/// Returns all certificates in a file, in the order in which they appear.
 pub(crate) fn certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, Lack> {
     let text = text(bytes)?;
     let sections = sections(&text);
@@ -38,7 +38,7 @@ pub(crate) fn key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, Lack> {
     let text = text(bytes)?;
     let sections = sections(&text);
     let section = sections.iter().find(|section| section.label.ends_with("PRIVATE KEY")).ok_or_else(|| others(&sections))?;
-    // In PKCS #8 the label says "ENCRYPTED", in older formats a line of the body does.
+    // PKCS #8 has the word "ENCRYPTED" in the label. Older formats have it in a header line of the body.
     if section.label.starts_with("ENCRYPTED") || section.body.is_some_and(|body| body.contains("ENCRYPTED")) {
         return Err(Lack::Encrypted);
     }
@@ -83,7 +83,7 @@ fn text(bytes: &[u8]) -> Result<String, Lack> {
     match bytes {
         [0xff, 0xfe, rest @ ..] => Ok(wide(rest, u16::from_le_bytes)),
         [0xfe, 0xff, rest @ ..] => Ok(wide(rest, u16::from_be_bytes)),
-        // DER sequence with a length of two bytes, then version 3: the beginning of PKCS #12.
+        // A PKCS #12 file begins with a DER sequence that has a two-byte length, followed by the version number 3.
         [0x30, 0x82, _, _, 2, 1, 3, ..] => Err(Lack::Format("pkcs12")),
         [0x30, 0x81 | 0x82, ..] => Err(Lack::Format("der")),
         _ => Ok(String::from_utf8_lossy(bytes).into_owned()),

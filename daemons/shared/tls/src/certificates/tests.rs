@@ -28,15 +28,15 @@ fn the_better_one_is_used() {
     let early = new([80, 170]);
     let refused = || Err(PairError::Damaged("chain.pem".into()));
     let now_s = 70 * DAY_S;
-    // Certificate in use, certificate that was read, expected choice, whether clients are served, and a word of the notice.
+    // Columns: certificate in use, certificate that was read, expected choice, whether clients are served, and a part of the expected notice.
     for (used, read, chosen, serves, word) in [
         (None, Ok(&next), Some(&next), None, ""),
         (Some(&old), Ok(&next), Some(&next), None, ""),
-        (Some(&old), Ok(&ended), Some(&old), Some(true), "has ended on 1970-01-31, clients refuse it: renew it; the one before is used on"),
+        (Some(&old), Ok(&ended), Some(&old), Some(true), "has ended on 1970-01-31, clients refuse it: renew it; still using the previous"),
         (Some(&old), Ok(&early), Some(&old), Some(true), "begins on 1970-03-22"),
         (None, Ok(&ended), Some(&ended), Some(false), "has ended"),
         (Some(&ended), Ok(&early), Some(&early), Some(false), "begins on"),
-        (Some(&old), Err(()), Some(&old), Some(true), "damaged: copy it again; the one before is used on, it ends on 1970-04-02"),
+        (Some(&old), Err(()), Some(&old), Some(true), "damaged: copy it again; still using the previous one, which ends on 1970-04-02"),
         (Some(&ended), Err(()), Some(&ended), Some(false), "damaged"),
         (None, Err(()), None, Some(false), "damaged"),
     ] {
@@ -51,7 +51,7 @@ fn now_s() -> u64 {
     10 * DAY_S
 }
 
-/// Links are switched as `certbot` and Kubernetes do it: the file names stay, the folder behind them changes.
+/// Switches symbolic links as `certbot` and Kubernetes do: the file names stay the same, but the links point to a new folder.
 #[tokio::test(start_paused = true)]
 async fn a_renewal_is_followed_through_links_and_half_of_it_is_not_used() {
     let dir = tempfile::tempdir().unwrap();
@@ -81,7 +81,7 @@ async fn a_renewal_is_followed_through_links_and_half_of_it_is_not_used() {
     });
     link(&new, "chain.pem");
     let said = told.recv().await.unwrap().unwrap();
-    assert!(said.contains("is not that of the certificate") && said.contains("the one before is used on"), "{said}");
+    assert!(said.contains("does not match the certificate") && said.contains("still using the previous one"), "{said}");
     assert!(used().is(&before));
     link(&new, "key.pem");
     certificates.read_again();

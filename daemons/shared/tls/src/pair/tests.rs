@@ -28,7 +28,7 @@ fn every_kind_of_key_is_taken() {
     for [pkcs8, older] in [RSA, EC] {
         let chain = authority.sign(pkcs8, DAY_S, 91 * DAY_S).unwrap();
         assert!(read(&chain, pkcs8).unwrap().is(&read(&chain, older).unwrap()));
-        // One file for both, in any order.
+        // Key and certificate may be in the same file, in any order.
         let (_dir, mut files) = write(format!("{older}\n{chain}"), "");
         files.key.clone_from(&files.certificate);
         assert!(Pair::read(&files).is_ok());
@@ -54,8 +54,8 @@ fn what_is_wrong_is_told_with_file_and_cure() {
     let version_1 = include_str!("../../testdata/version1.pem");
     let cases: [(Result<Pair, PairError>, &str, &str); 9] = [
         (read(version_1, EC[0]), "chain.pem is of version 1, clients want version 3", "openssl req -x509 -days 365 -key"),
-        (read(version_1, RSA[0]), "key.pem is not that of the certificate in", "same renewal"),
-        (read(&chain, EC[1]), "key.pem is not that of the certificate in", "same renewal"),
+        (read(version_1, RSA[0]), "key.pem does not match the certificate in", "same renewal"),
+        (read(&chain, EC[1]), "key.pem does not match the certificate in", "same renewal"),
         (read(RSA[0], &chain), "chain.pem has no certificate, but PRIVATE KEY", "tls.certFile"),
         (read("", RSA[0]), "chain.pem has no certificate", "tls.certFile"),
         (read([0x30, 0x82, 1, 1, 0x30], RSA[0]), "chain.pem is DER, not PEM", "openssl x509 -inform der"),
@@ -88,7 +88,7 @@ fn dates_are_judged_at_a_time() {
     assert_eq!(
         standings(6, &[1, 5, 6, 7]).0,
         [valid, valid, ending, ended],
-        "one of six days is announced when it should have been renewed"
+        "a certificate for six days causes a warning only when its renewal is overdue"
     );
 }
 

@@ -1,4 +1,4 @@
-//! JSON Web Tokens (RFC 7515, 7519), always signed with HMAC-SHA-256. They need only `ring`, which TLS uses anyway.
+//! JSON Web Tokens (RFC 7515, 7519), always signed with HMAC-SHA-256. They are implemented here with `ring`, which TLS needs anyway.
 //!
 //! [`sign`] and [`read`] work with any claims. [`Keys`] checks the tokens with which users log in.
 
@@ -19,7 +19,7 @@ struct Head {
     alg: String,
 }
 
-/// Reason why a token is invalid. The texts are those of the original.
+/// Reason why a token is invalid. The error texts are the same as in the original WuKongIM server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The token does not have three parts.
@@ -49,7 +49,7 @@ pub fn sign(key: &Key, claims: &impl Serialize) -> String {
 /// Returns the claims of a token that was signed with this key. The caller checks the expiry time.
 ///
 /// # Errors
-/// The text is not a token, was signed with another key, or has other claims.
+/// The text is not a token, was signed with another key, or has claims that cannot be deserialized as `T`.
 pub fn read<T: DeserializeOwned>(key: &Key, token: &str) -> Result<T, TokenError> {
     let (signed, signature) = token.rsplit_once('.').ok_or(TokenError::Segments)?;
     let (head, claims) = signed.split_once('.').filter(|(_, rest)| !rest.contains('.')).ok_or(TokenError::Segments)?;

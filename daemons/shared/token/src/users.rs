@@ -1,4 +1,5 @@
-//! Tokens with which users log in. A backend signs them with `clients.secret`, and the node stores none (`docs/protocol/client.md` §8.3).
+//! Tokens with which users log in. A backend signs them with `clients.secret`, so the node does not have to store them
+//! (`docs/protocol/client.md` §8.3).
 
 use ring::hmac::{HMAC_SHA256, Key};
 use serde::Deserialize;
@@ -6,7 +7,7 @@ use wk_types::{DeviceFlag, DeviceLevel, SYSTEM_UID};
 
 use crate::read;
 
-/// Maximum length of a token. The node also checks tokens of unauthenticated clients, and longer ones would waste CPU time. Unit: bytes.
+/// Maximum length of a token. It limits the CPU time that an unauthenticated client can make the node spend. Unit: bytes.
 const TOKEN_BYTES_MAX: usize = 4 << 10;
 
 /// Keys of the backend. By default there are none, and no token is valid.
@@ -26,14 +27,15 @@ pub struct Login<'a> {
     pub now_ms: i64,
 }
 
-/// Content of a token. Other claims have no effect. Some libraries write times with a fraction. Unit of times: seconds since 1970.
+/// Claims of a token. Other claims are ignored. Times are seconds since 1970. They are `f64`, because some libraries write fractions of a second.
 #[derive(Deserialize)]
 struct Claims {
     sub: String,
     exp: f64,
     #[serde(default)]
     iat: f64,
-    /// Required. Otherwise a client could use its token for another device class after `/user/device_quit` for its own.
+    /// Device class for which the token is valid. It is required. Otherwise a client that was logged out by `/user/device_quit` could reuse its token
+    /// with another device class.
     flag: u8,
     #[serde(default)]
     level: u8,
@@ -46,13 +48,13 @@ impl Keys {
         Self(secrets.into_iter().map(|secret| Key::new(HMAC_SHA256, secret.as_bytes())).collect())
     }
 
-    /// True when a text looks like a token that these keys could have signed.
+    /// True if there is at least one key and `token` has the three parts of a JWT. The signature is not checked.
     #[must_use]
     pub fn may_have_signed(&self, token: &str) -> bool {
         !self.0.is_empty() && token.matches('.').count() == 2
     }
 
-    /// Returns the level that a token gives to a login. `None`: it is not valid for this login.
+    /// Checks a token for this login, and returns the device level that it grants. `None`: the token is not valid for this login.
     #[must_use]
     pub fn level(&self, token: &str, login: &Login<'_>) -> Option<DeviceLevel> {
         if token.len() > TOKEN_BYTES_MAX {
@@ -61,7 +63,7 @@ impl Keys {
         let claims = self.0.iter().find_map(|key| read::<Claims>(key, token).ok())?;
         let is_at_or_after = |seconds: f64, ms: i64| seconds * 1000.0 >= ms as f64;
         let holds = claims.sub == login.uid
-            // The system account may write to everybody. Refuse it here, in case a backend lets users choose their names.
+            // Never accept a token for the system account, which may write to everybody. A backend might sign one if it lets users choose their uids.
             && login.uid != SYSTEM_UID
             && claims.flag == login.flag.0
             && is_at_or_after(claims.exp, login.now_ms.saturating_add(1))
@@ -106,7 +108,7 @@ mod tests {
         let system = Login { uid: SYSTEM_UID, ..ANN };
         assert_eq!(level(json!({"sub": SYSTEM_UID, "exp": 51, "flag": 1}), &system), None);
         assert_eq!(level(json!({"sub": "ann", "exp": 51, "flag": 7}), &Login { flag: DeviceFlag(7), ..ANN }), slave);
-        // `/user/device_quit` ends earlier tokens, and those that do not say when they were issued.
+        // `/user/device_quit` revokes tokens that were issued before it, and tokens without `iat`.
         let quit = Login { quit_ms: 40_500, ..ANN };
         assert_eq!(level(json!({"sub": "ann", "exp": 51, "flag": 1, "iat": 41}), &quit), slave);
         assert_eq!(level(json!({"sub": "ann", "exp": 51, "flag": 1, "iat": 40.5}), &quit), slave, "in the same second");

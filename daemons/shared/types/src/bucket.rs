@@ -1,12 +1,12 @@
-//! Buckets: the unit of ownership and of placement.
+//! Buckets: the units in which users and channels are distributed over workers and nodes.
 //!
-//! A bucket is the cluster's slot: `crc32(key) mod 1024`. The owner of a bucket inside a worker pool is found by rendezvous hashing over the
-//! pool's slots, so that adding one slot moves only the buckets which the new slot wins.
+//! The bucket of a key is `crc32(key) mod 1024`. Each worker of a pool has a number, its *slot*. The worker that owns a bucket is found by rendezvous
+//! hashing over the slots of the pool. So when a worker is added, buckets move only to the new worker.
 
 /// Number of buckets, fixed for the life of a cluster (`docs/links-and-moves.md` §7).
 pub const BUCKETS: u16 = 1024;
 
-/// One of the [`BUCKETS`] shares of the key space.
+/// One of the [`BUCKETS`] partitions of the key space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct Bucket(u16);
 
@@ -33,14 +33,14 @@ impl Bucket {
     }
 }
 
-/// The slot of a pool that owns `bucket`: the highest rendezvous score among `slots`.
+/// Returns the slot of the worker that owns `bucket`: the one among `slots` with the highest rendezvous score.
 ///
 /// Returns `None` for an empty pool. The result depends only on the set of slots, never on their order.
 pub fn owner_slot(bucket: Bucket, slots: &[u16]) -> Option<u16> {
     slots.iter().copied().max_by_key(|&slot| (score(bucket, slot), slot))
 }
 
-/// Rendezvous score of a (bucket, slot) pair: a 64-bit finaliser over both numbers.
+/// Rendezvous score of a bucket and a slot: a 64-bit hash of both numbers.
 fn score(bucket: Bucket, slot: u16) -> u64 {
     let mut x = (u64::from(bucket.0) << 16 | u64::from(slot)).wrapping_add(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

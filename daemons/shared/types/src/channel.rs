@@ -7,24 +7,25 @@ use std::fmt;
 pub const SYSTEM_UID: &str = "____system";
 /// Device id of messages that come from the HTTP API.
 pub const SYSTEM_DEVICE_ID: &str = "____device";
-/// Suffix of command channels: `<internal id>____cmd` has a log of its own.
+/// Suffix of command channels. The channel `<internal id>____cmd` stores its messages separately from the channel `<internal id>`.
 pub const CMD_SUFFIX: &str = "____cmd";
-/// Channel of commands for online users only, type 8.
+/// Channel for commands that go only to online users. Its type is 8 ([`ChannelType::TEMP`]).
 pub const ONLINE_CMD_CHANNEL: &str = "systemcmdonline";
 
-/// Data channel for connections that subscribe to news about edited messages. No client can name it, because of the `#`.
+/// Data channel to which a connection subscribes to get updates of edited messages. Clients cannot use this id directly, because `#` is not allowed
+/// in their channel ids.
 pub const EDITS_CHANNEL: &str = "#message_updates";
 
-/// Channel type as it travels on the wire. Unknown types behave like groups, so this is a number with names.
+/// Channel type, as a number on the wire. It is not an enum, because unknown types are allowed and behave like groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ChannelType(pub u8);
 
 impl ChannelType {
-    /// One to one; stored under the pair's internal id.
+    /// Chat between two users. It is stored under an id that has both uids: see [`person_channel_id`].
     pub const PERSON: Self = Self(1);
     /// Group.
     pub const GROUP: Self = Self(2);
-    /// Customer service: `visitor|anything`.
+    /// Customer service. The id is `<uid of the visitor>|<any text>`.
     pub const CUSTOMER_SERVICE: Self = Self(3);
     /// Community.
     pub const COMMUNITY: Self = Self(4);
@@ -32,11 +33,11 @@ impl ChannelType {
     pub const COMMUNITY_TOPIC: Self = Self(5);
     /// Information channel.
     pub const INFO: Self = Self(6);
-    /// Data channel: subscribed per connection, no conversation.
+    /// Data channel. Single connections subscribe to it, and it does not appear in conversation lists.
     pub const DATA: Self = Self(7);
     /// Temporary channel of the API.
     pub const TEMP: Self = Self(8);
-    /// Live channel: no conversation.
+    /// Live channel. It does not appear in conversation lists.
     pub const LIVE: Self = Self(9);
     /// Visitors channel: the id is the visitor's uid.
     pub const VISITORS: Self = Self(10);
@@ -49,7 +50,7 @@ impl ChannelType {
 /// Internal identity of a channel: the id it is stored under and its type.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ChannelKey {
-    /// Internal id: the pair's id for person and agent channels, with [`CMD_SUFFIX`] for command channels.
+    /// Internal id. For person and agent channels it has both uids, as `a@b`. For command channels it ends with [`CMD_SUFFIX`].
     pub id: Box<str>,
     /// Channel type.
     pub kind: ChannelType,
@@ -88,8 +89,8 @@ pub fn base_id(id: &str) -> &str {
     id.strip_suffix(CMD_SUFFIX).unwrap_or(id)
 }
 
-/// Internal id of the person channel of two users: the uid with the larger CRC-32 first, `big@small`; equal sums are ordered by bytes, larger
-/// first. The order of the arguments does not matter.
+/// Returns the internal id of the person channel of two users, as `first@second`. The uid with the larger CRC-32 comes first. If the checksums are
+/// equal, the uid that is larger in byte order comes first. The order of the arguments does not matter.
 pub fn person_channel_id(a: &str, b: &str) -> String {
     let rank = |s: &str| (crc32fast::hash(s.as_bytes()), s.to_owned());
     if rank(a) >= rank(b) { format!("{a}@{b}") } else { format!("{b}@{a}") }
@@ -105,7 +106,7 @@ pub fn person_parts(internal_id: &str) -> Option<(&str, &str)> {
     }
 }
 
-/// The other user of a person channel, seen from `uid`; `None` when the id is not one of a pair with `uid`.
+/// Returns the other user of a person channel. `None`: the id does not consist of two uids, or `uid` is not one of them.
 pub fn person_peer<'a>(internal_id: &'a str, uid: &str) -> Option<&'a str> {
     match person_parts(internal_id)? {
         (a, b) if a == uid => Some(b),
@@ -114,8 +115,8 @@ pub fn person_peer<'a>(internal_id: &'a str, uid: &str) -> Option<&'a str> {
     }
 }
 
-/// Internal id for the id a sender named: person and agent channels become pairs, everything else stays as it is
-/// (`docs/protocol/client.md` §9.2, §9.3).
+/// Converts the channel id that a sender gave (`named`) to the internal id. For person and agent channels, the internal id has both uids. Other ids
+/// are unchanged (`docs/protocol/client.md` §9.2, §9.3).
 pub fn internal_id<'a>(kind: ChannelType, named: &'a str, sender: &str) -> Cow<'a, str> {
     match kind {
         ChannelType::PERSON => Cow::Owned(person_channel_id(named, sender)),
@@ -127,10 +128,10 @@ pub fn internal_id<'a>(kind: ChannelType, named: &'a str, sender: &str) -> Cow<'
     }
 }
 
-/// Channel id as the sender named it, without the command suffix. `named` is the id from the request, for ids that cannot be derived; else it is
-/// empty.
+/// Converts an internal id back to the channel id that the sender gave, without the command suffix. `named` is the id from the sender's request if it
+/// cannot be derived from the internal id. Otherwise `named` is empty.
 ///
-/// Temporary channels keep the suffix: a command to a list of users has no other channel.
+/// Temporary channels keep the suffix, because a command to a list of users has no base channel.
 pub fn named_id<'a>(kind: ChannelType, internal_id: &'a str, named: &'a str, sender: &str) -> &'a str {
     if kind == ChannelType::TEMP {
         return internal_id;
@@ -145,16 +146,16 @@ pub fn has_special_chars(id: &str) -> bool {
     id.contains(['@', '#', '&'])
 }
 
-/// Source of a channel's receivers.
+/// Tells who receives the messages of a channel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source<'a> {
     /// Only these uids.
     Fixed(Vec<&'a str>),
-    /// The members of the base channel, and possibly one uid that the id names.
+    /// The members of the base channel, and optionally one more uid that is part of the channel id.
     Members(Option<&'a str>),
 }
 
-/// Returns the source of a channel's receivers (`docs/protocol/semantics.md` §10).
+/// Returns who receives the messages of a channel (`docs/protocol/semantics.md` §10).
 pub fn source(kind: ChannelType, channel_id: &str) -> Source<'_> {
     let base = base_id(channel_id);
     match kind {
@@ -169,7 +170,7 @@ pub fn source(kind: ChannelType, channel_id: &str) -> Source<'_> {
     }
 }
 
-/// Device flag of a login: 0 app, 1 web, 2 PC, 99 system; other values are further classes.
+/// Device class of a login: 0 app, 1 web, 2 PC, 99 system. Any other value is a class of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct DeviceFlag(pub u8);
 
@@ -178,9 +179,10 @@ pub struct DeviceFlag(pub u8);
 pub struct DeviceLevel(pub u8);
 
 impl DeviceLevel {
-    /// Several connections at a time. A login disconnects only the same device id.
+    /// A user may have several connections of this device class. A new login disconnects only connections with the same device id.
     pub const SLAVE: Self = Self(0);
-    /// One connection at a time. Its presence means "not offline" for the backend.
+    /// A user may have only one connection of this device class. While it exists, messages to the user are not reported to the backend as offline
+    /// messages.
     pub const MASTER: Self = Self(1);
 }
 

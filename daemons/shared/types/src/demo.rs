@@ -1,11 +1,12 @@
-//! Names of the chat demo. Anonymous visitors log in as demo users, who can write only to users and channels of the same session.
+//! Ids of the users and channels of the chat demo. Each anonymous visitor gets a *session* with its own demo users. They can write only to users and
+//! channels of the same session.
 
-/// Length of a session's id: lower-case hexadecimal digits.
+/// Length of a session id, in lower-case hexadecimal digits.
 pub const SESSION_DIGITS: usize = 12;
-/// Users of a session, and its group. Other names that begin with `demo-` do not belong to the demo.
+/// Names of a session's users and of its group. Other ids that begin with `demo-` do not belong to the demo.
 pub const NAMES: [&str; 4] = ["ann", "ben", "team", "assistant"];
 
-/// Id of a user or the group of a session: `demo-ann-0123456789ab`.
+/// Returns the id of a user or of the group in a session, such as `demo-ann-0123456789ab`.
 pub fn name(who: &str, session: &str) -> String {
     format!("demo-{who}-{session}")
 }
@@ -17,7 +18,7 @@ pub fn session(id: &str) -> Option<&str> {
     is_id.then_some(session)
 }
 
-/// False when a demo user addresses a channel outside the own session.
+/// False if `uid` is a demo user and the channel does not belong to the same session.
 pub fn may_reach(uid: &str, channel_id: &str) -> bool {
     session(uid).is_none_or(|own| session(channel_id) == Some(own))
 }

@@ -8,9 +8,9 @@ use std::process::ExitCode;
 pub enum Exit {
     /// The work is done, or the program was asked to stop.
     Done = 0,
-    /// A failure without a better code. `wkctl status`: something is not ready.
+    /// A failure that has no more specific code. For `wkctl status`: something is not ready.
     Failed = 1,
-    /// `wkctl`: wrong command line. Its parser ends with this code by itself.
+    /// `wkctl`: the command line is wrong. The argument parser itself exits with this code.
     CommandLine = 2,
     /// `wkctl status`: nothing runs.
     NothingRuns = 3,
@@ -26,23 +26,24 @@ pub enum Exit {
     RollStopped = 8,
     /// `wkctl`: `--timeout` has passed.
     TimedOut = 9,
-    /// `wkctl`: the request is not possible in this form. Other programs: wrong command line or launch contract; a daemon is not restarted.
+    /// `wkctl`: the request is invalid. Other programs: the command line, environment or inherited descriptors are wrong. The supervisor does not
+    /// restart a daemon after this code.
     Usage = 64,
     /// `wkctl`: no supervisor answers.
     Unreachable = 69,
     /// A bug in the program, or a drain that did not end in time.
     Bug = 70,
-    /// Temporary external cause: a port, lock or memory is taken, or another supervisor or operation is running.
+    /// Temporary external cause: a port or lock is in use, memory is short, or another supervisor or operation is running.
     Temporary = 75,
     /// Not permitted.
     Denied = 77,
-    /// The configuration is refused. A daemon is not restarted.
+    /// The configuration is invalid. The supervisor does not restart a daemon after this code.
     BadConfig = 78,
     /// The first start of a node failed and was rolled back.
     StartFailed = 100,
-    /// A crash loop lasted for `escalateAfter` of its daemon.
+    /// A daemon was in a crash loop for longer than its setting `escalateAfter`.
     Escalated = 101,
-    /// Not a fault: a daemon restarts because another node serves, or has continued without this node.
+    /// Not a fault: the daemon must restart, because another node now serves the clients, or has continued to serve without this node.
     Anew = 102,
 }
 

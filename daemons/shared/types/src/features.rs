@@ -1,4 +1,4 @@
-//! Feature levels of a cluster, as counted in `docs/storage.md` §6. A higher number includes the lower ones.
+//! Feature levels of a cluster's data (`docs/storage.md` §6). Each level includes all lower levels.
 
 /// Features of the first release.
 pub const FIRST: u32 = 1;
@@ -14,11 +14,11 @@ pub const NODES: u32 = 5;
 pub const EDITS: u32 = 6;
 /// Newest level that this release knows.
 pub const NEWEST: u32 = EDITS;
-/// Highest level that a single node enables by itself.
+/// Highest level that a cluster of one node enables automatically.
 pub const ALONE: u32 = EDITS;
 
-/// Converts a level to its number in the cluster's replies. Replies of the first release lack the field, which reads as 0, so replies count from 0.
-/// Only this function and [`from_reply`] count in that way.
+/// Converts a level to the number that the cluster daemon sends in replies. That number is the level minus 1, because replies of the first release
+/// lack the field, so it reads as 0. Only this function and [`from_reply`] use this numbering.
 pub const fn to_reply(features: u32) -> u32 {
     features.saturating_sub(FIRST)
 }

@@ -1,4 +1,4 @@
-//! Stable hashes, computed by several processes. They are part of keys on disk and of replies.
+//! Hash functions that give the same result in every process and release. Their results are stored in keys on disk, and sent in replies.
 
 /// Stable 64-bit hash of a payload, eight bytes at a time. It is part of keys on disk: never change it. Collisions are possible.
 pub fn hash_payload(payload: &[u8]) -> u64 {
@@ -17,20 +17,21 @@ pub fn hash_payload(payload: &[u8]) -> u64 {
     mix(hash ^ payload.len() as u64)
 }
 
-/// Spreads the bits of a hash.
+/// Mixes the bits of a hash, so that every input bit affects every output bit.
 pub fn mix(mut hash: u64) -> u64 {
     hash = (hash ^ (hash >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
     hash = (hash ^ (hash >> 33)).wrapping_mul(0xc4ce_b9fe_1a85_ec53);
     hash ^ (hash >> 33)
 }
 
-/// FNV-1a, 64 bits: ids of temporary command channels and of entries in lists (`docs/protocol/http.md` §5, §6, §11).
+/// 64-bit FNV-1a hash. Used for the ids of temporary command channels, and of entries in lists (`docs/protocol/http.md` §5, §6, §11).
 pub fn fnv1a64(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, &b| (hash ^ u64::from(b)).wrapping_mul(0x0000_0100_0000_01b3))
 }
 
-/// Sort key of an entry in a list that begins with the newest one: its time in ns. The digits below a millisecond only distinguish entries. The key
-/// is a multiple of 256, so that a browser returns it without loss of precision.
+/// Returns the sort key of an entry in a list that is sorted by time. The key looks like a time in ns: the milliseconds are `ms`, and the lower
+/// digits are a hash of `id` and `sub`, to distinguish entries of the same millisecond. The key is a multiple of 256, so that JavaScript can hold it
+/// exactly as a double.
 pub fn listed_place(ms: i64, id: &str, sub: u32) -> i64 {
     let apart = fnv1a64(id.as_bytes()).wrapping_add(u64::from(sub) << 8) % 1_000_000;
     ms.saturating_mul(1_000_000).saturating_add(i64::try_from(apart).unwrap_or(0)) & !255

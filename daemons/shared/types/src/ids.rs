@@ -15,14 +15,14 @@ impl fmt::Display for NodeId {
 /// Message id: a snowflake, always positive ([`crate::message_ids`]). 0 means "none".
 pub type MessageId = i64;
 
-/// Position of a message in its channel's log, from 1, dense; 0 for messages that are not stored.
+/// Position of a message in its channel's log. It counts from 1 without gaps. It is 0 for messages that are not stored.
 pub type MessageSeq = u64;
 
-/// Random id of one run of a process that can be an end of a link. It is never 0, and new at each start.
+/// Random id of one run of a process, by which its peers on a link detect a restart. It is never 0.
 pub type Incarnation = u64;
 
-/// Node and slot of a process, seen from this node: node (10 bits) and slot (6 bits), as in the upper bits of a connection id. This node is 0, so the
-/// place of a local process is its slot.
+/// Address of a daemon's process, relative to this node. It has the node (10 bits) and the *slot*, the instance number of the daemon (6 bits), like
+/// the upper bits of a connection id. Node 0 means this node, so the place of a local process equals its slot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct Place(u16);
 
@@ -46,7 +46,7 @@ impl Place {
         Self(number)
     }
 
-    /// Returns the number of the place. On this node it is the slot.
+    /// Returns the place as a number. For a process on this node, this is its slot.
     pub const fn number(self) -> u16 {
         self.0
     }
@@ -79,8 +79,8 @@ impl fmt::Display for Place {
     }
 }
 
-/// Client connection: node 10 bits, gateway slot 6 bits, counter 48 bits (`docs/links-and-moves.md` §1). 0 means "none" (a message of the
-/// HTTP API).
+/// Id of a client connection. From the highest bit down: node (10 bits), gateway slot (6 bits), counter (48 bits) (`docs/links-and-moves.md` §1). 0
+/// means no connection, as for a message from the HTTP API.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct ConnId(pub u64);
 
@@ -120,7 +120,8 @@ impl ConnId {
         self.0 & ((1 << 54) - 1)
     }
 
-    /// Connection for a number from a backend: that of [`ConnId::on_node`], or a whole connection id with the node.
+    /// Converts a connection number from a backend to a connection id. The number is either a whole id, or a result of [`ConnId::on_node`]. In the
+    /// second case `node` is added.
     pub fn named(node: NodeId, number: u64) -> Self {
         let own = Self(number);
         Self::new(if own.node().0 == 0 { node } else { own.node() }, own.gateway_slot(), own.counter())

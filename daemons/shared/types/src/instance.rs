@@ -5,14 +5,14 @@ use std::str::FromStr;
 
 use crate::ids::Place;
 
-/// A worker pool.
+/// A pool of worker processes of one kind. Each worker of a pool owns a share of the users or channels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Pool {
-    /// Login, presence and decryption. Owns uids.
+    /// Handles login, presence and decryption. The work is divided by uid.
     User,
-    /// Permissions, storage, SENDACK and distribution. Owns channels.
+    /// Handles permissions, storage, SENDACK and distribution. The work is divided by channel.
     Channel,
-    /// Delivery to connections, RECVACK and retries. Owns receivers.
+    /// Handles delivery to connections, RECVACK and retries. The work is divided by the uid of the receiver.
     Push,
 }
 
@@ -65,7 +65,7 @@ impl Daemon {
         Self::PluginHost,
     ];
 
-    /// The operator's name.
+    /// Returns the name that operators use.
     pub fn name(self) -> &'static str {
         match self {
             Self::Cluster => "cluster",
@@ -78,7 +78,7 @@ impl Daemon {
         }
     }
 
-    /// The name in files and units: dots become dashes.
+    /// Returns the name for files and systemd units, with dashes instead of dots.
     #[must_use]
     pub fn file_name(self) -> String {
         self.name().replace('.', "-")
@@ -99,7 +99,7 @@ impl FromStr for Daemon {
     }
 }
 
-/// One slot of a daemon: `worker.channel@2`. A generation is one spawn of it.
+/// Name of one instance of a daemon, such as `worker.channel@2`. It stays the same when the process is restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct InstanceName {
     /// Kind of daemon.

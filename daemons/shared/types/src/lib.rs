@@ -1,7 +1,7 @@
-//! Identifiers, buckets and limits that cross process borders.
+//! Identifiers, buckets and limits that several processes share.
 //!
-//! Layer 0: no I/O, no async, no clocks, no randomness. Everything here is a value or a pure function, so that every process computes the
-//! same owner, the same internal channel id and the same limits from the same input.
+//! This is the lowest layer of crates: it has no I/O, async code, clocks or randomness. Everything here is a value or a pure function, so every
+//! process computes the same owner, the same internal channel id and the same limits from the same input.
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 

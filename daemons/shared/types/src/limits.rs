@@ -2,37 +2,38 @@
 
 use std::time::Duration;
 
-/// Largest remaining length of a client frame. Unit: bytes. Source: `docs/protocol/client.md` §3.3.
+/// Maximum size of the body of a client frame, which the protocol calls its remaining length. Unit: bytes. Source: `docs/protocol/client.md` §3.3.
 pub const FRAME_BODY_BYTES_MAX: usize = 1 << 20;
-/// Largest payload of one message on the links and in the log: a whole frame body, so that no accepted frame is refused later. Unit: bytes.
+/// Maximum payload of one message on the links and in the log. It equals the maximum frame body, so that no accepted frame is refused later.
+/// Unit: bytes.
 pub const PAYLOAD_BYTES_MAX: usize = FRAME_BODY_BYTES_MAX;
 /// Longest uid, device id, channel id, client message number or topic. Unit: bytes. Source: `docs/protocol/client.md` §9.1.
 pub const ID_BYTES_MAX: usize = 512;
 /// Maximum number of items in one batch of a link.
 pub const BATCH_ITEMS_MAX: usize = 1024;
-/// A batch is closed at this size. A single item may be larger. Unit: bytes.
+/// No more items are added to a batch once it has this size. A single item may be larger. Unit: bytes.
 pub const BATCH_BYTES_MAX: usize = 256 << 10;
-/// Maximum number of batches in flight, for each direction of a link. Two reach the best throughput.
+/// Maximum number of batches in flight, for each direction of a link. Two batches give the best throughput.
 pub const BATCHES_IN_FLIGHT: usize = 2;
-/// Longest time from the acceptance of a SEND to its answer. After it the answer is reason 15.
+/// Longest time from accepting a SEND until its answer. After this time the gateway answers with reason 15 (system error).
 pub const SEND_DEADLINE: Duration = Duration::from_secs(5);
 /// Duration of a lease for message ids. A process creates ids without asking the cluster daemon during this time.
 pub const ID_LEASE: Duration = Duration::from_secs(8);
-/// The lease is renewed at this interval. The rest of the lease is long enough for a restart of the cluster daemon.
+/// Interval at which the lease is renewed. The time that is then left of the lease is enough for a restart of the cluster daemon.
 pub const ID_LEASE_RENEW: Duration = Duration::from_secs(5);
 /// Maximum number of channels in one append request. A larger request is refused whole.
 pub const APPEND_CHANNELS_MAX: usize = 4096;
-/// A link is reported to the supervisor when it holds unsettled items and makes no progress for this time.
+/// A link is reported to the supervisor as stalled if it has unacknowledged items and makes no progress for this time.
 pub const LINK_STALL: Duration = Duration::from_secs(2);
-/// Maximum total size of the events of one stream message, over all keys. Events beyond it are refused. Unit: bytes.
+/// Maximum total size of the events of one stream message, summed over all its event keys. Further events are refused. Unit: bytes.
 pub const STREAM_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of event keys of one stream message. Further keys are refused.
 pub const STREAM_KEYS_MAX: usize = 64;
 /// Memory that one `io_uring` of the gateway locks. Unit: bytes.
 pub const RING_LOCKED_BYTES_MAX: u64 = 576 << 10;
 
-/// Number of open files that clients may use in a gateway with the limit `max`. The rest is reserved for links of the node, health checks, files, and
-/// refusals to clients when the gateway is full.
+/// Returns how many file descriptors a gateway may use for clients, if its limit of open files is `max`. The rest is reserved for links to other
+/// daemons, health checks and files, and for telling clients that the gateway is full.
 pub const fn files_for_clients(max: u64) -> u64 {
     let kept = max / 8;
     max - if kept < 256 { kept } else { 256 }

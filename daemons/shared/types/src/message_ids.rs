@@ -4,10 +4,12 @@
 //! |---|---|---|---|---|---|---|
 //! | | ms since [`EPOCH_MS`] | node | turn | 0 | lane | step |
 //!
-//! COMPAT: the bit after the turn is 1 in ids that earlier releases made in advance.
+//! The cluster daemon leases a different *lane* to each process that creates ids. *Turn* and *step* are two counters for the ids of one millisecond.
 //!
-//! JavaScript, and other software that reads numbers as doubles, sees only the time and the turn: a double of this size loses the lowest 8 bits, and
-//! 9 bits from 2028 on. So ids use a new turn each time while turns are left. Steps are used only at very high rates.
+//! COMPAT: the bit after the turn is 1 in ids that earlier releases created in advance.
+//!
+//! JavaScript, and other software that reads numbers as doubles, cannot see lane and step. A double of this size loses the lowest 8 bits, and from
+//! 2028 on the lowest 9 bits. So each id gets a new turn as long as turns are left. The step is increased only at very high message rates.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -15,13 +17,15 @@ use crate::{MessageId, NodeId};
 
 /// 2010-11-04 01:42:54.657 UTC. Unit: ms since 1970. Source: bwmarrin/snowflake 0.3.0, which the original uses.
 pub const EPOCH_MS: u64 = 1_288_834_974_657;
-/// Range of times that ids can hold. A clock beyond it is ignored. Unit: ms.
+/// Length of the time range that ids can represent, starting at [`EPOCH_MS`]. A clock outside this range is ignored. Unit: ms.
 pub const SPAN_MS: u64 = 1 << 41;
-/// Number of lanes: processes that can create ids at the same time. Lanes with even and odd numbers use different turns.
+/// Number of lanes, and so the number of processes per node that can create ids at the same time. Even lanes normally use turns 0 to 3, and odd lanes
+/// turns 4 to 7.
 pub const LANES: usize = 8;
 /// Number of ids that a lane has for each millisecond.
 const IDS_PER_MS: i64 = TURNS * STEPS;
-/// Ids may run this far ahead of the clock, so that they remain different as doubles. Unit: ms.
+/// When the turns of a millisecond are used up, the time in ids may run this far ahead of the clock. That keeps the ids different as doubles.
+/// Unit: ms.
 const AHEAD_MS: i64 = 16;
 
 const TIME_SHIFT: u32 = 22;
@@ -36,7 +40,7 @@ pub const fn time_ms(id: MessageId) -> i64 {
     (id >> TIME_SHIFT) + EPOCH_MS.cast_signed()
 }
 
-/// First id of a millisecond, given in ms since 1970, in a lane of a node. Times outside the range of ids become the nearest time inside it.
+/// Returns the first id that a lane of a node has for the time `time_ms`, in ms since 1970. The time is clamped to the range that ids can represent.
 pub fn first_id(time_ms: i64, node: NodeId, lane: usize) -> MessageId {
     let ms = time_ms.saturating_sub_unsigned(EPOCH_MS).clamp(0, SPAN_MS.cast_signed() - 1);
     ms << TIME_SHIFT | i64::from(node.0 & 0x3ff) << NODE_SHIFT | lane_bits(lane)
@@ -51,21 +55,21 @@ pub struct IdLease {
     pub end: MessageId,
 }
 
-/// Creates the message ids of a process. Threads share it without a lock: an id costs one atomic exchange.
+/// Creates the message ids of a process. Threads share it without a lock: creating an id takes one compare-and-swap.
 #[derive(Debug, Default)]
 pub struct IdMaker {
     /// The newest id.
     last: AtomicI64,
     /// End of the lease.
     end: AtomicI64,
-    /// From this id on the lease should be renewed.
+    /// The lease should be renewed when `last` reaches this id.
     low: AtomicI64,
     /// Time by which ids are ahead of the clock, after the clock was set back. Unit: ms.
     lead_ms: AtomicI64,
 }
 
 impl IdMaker {
-    /// Creates a maker that continues after this id. It needs a lease first.
+    /// Creates a maker that continues after the id `last`. It creates no ids until [`IdMaker::renew`] is called.
     pub fn behind(last: MessageId) -> Self {
         Self { last: AtomicI64::new(last), ..Self::default() }
     }
@@ -74,7 +78,8 @@ impl IdMaker {
     pub fn renew(&self, lease: IdLease) {
         let last = self.last.load(Ordering::Acquire);
         if lane_of(last) != lane_of(lease.first) {
-            // A thread that has read the old `last` now finds no room, or its exchange fails.
+            // Clear `end` first. A thread that has already read the old `last` then either sees that the lease has ended, or fails its
+            // compare-and-swap.
             self.end.store(0, Ordering::Release);
             self.last.store(lease.first, Ordering::Release);
         } else {
@@ -88,7 +93,7 @@ impl IdMaker {
     #[must_use]
     pub fn make(&self, now_ms: i64) -> Option<MessageId> {
         let wall = now_ms.saturating_sub_unsigned(EPOCH_MS);
-        // When the clock is outside the range of ids, they continue from the last one.
+        // If the clock is outside the range that ids can represent, use 0. New ids then continue from the last id.
         let wall = if wall < SPAN_MS.cast_signed() { wall.max(0) } else { 0 };
         loop {
             let last = self.last.load(Ordering::Acquire);
@@ -134,10 +139,11 @@ const fn lane_of(id: MessageId) -> i64 {
     id & (0x3ff << NODE_SHIFT | 0xf << LANE_SHIFT)
 }
 
-/// Returns the time for the next id, from the time of the last id, the clock, and the lead of ids over the clock. All in ms since [`EPOCH_MS`].
+/// Returns the time to use for the next id. `last` is the time in the last id, and `wall` is the system clock, both in ms since [`EPOCH_MS`]. `lead`
+/// is how many ms the ids are ahead of the system clock.
 ///
-/// After the clock was set back, new ids stay above the old ones. They advance by only one millisecond for each millisecond with messages, so the
-/// clock catches up.
+/// If the system clock was set back, new ids must stay above the old ones. The time in ids then advances only in milliseconds in which a message
+/// arrives, so the system clock eventually catches up.
 fn clock(last: i64, wall: i64, lead: i64) -> i64 {
     let clock = wall + lead;
     if lead > 0 && clock > last {
@@ -155,7 +161,7 @@ fn after(last: MessageId, clock: i64) -> MessageId {
     let turn = last >> TURN_SHIFT & (TURNS - 1);
     let lane = lane_of(last);
     let at = |ms: i64, turn: i64| ms << TIME_SHIFT | turn << TURN_SHIFT | lane;
-    // Turns of this lane. Other processes of the node use them only at very high rates.
+    // First of the four turns that this lane normally uses. Even and odd lanes use each other's turns only at very high rates.
     let first = (lane >> LANE_SHIFT & 1) * (TURNS / 2);
     if clock > ms {
         at(clock, first)

@@ -1,5 +1,5 @@
-//! Checks whether a sender may write to a channel (`docs/protocol/semantics.md` §4). Clients can see the order of the rules, so it must not
-//! change.
+//! Checks whether a sender may write to a channel (`docs/protocol/semantics.md` §4). The order of the rules must not change, because it decides which
+//! reason code a client gets.
 
 use crate::channel::{base_id, person_parts, person_peer};
 use crate::{ChannelType, Reason};
@@ -26,28 +26,28 @@ pub struct Info {
     pub disband: bool,
 }
 
-/// Known facts; `None`: must be queried.
+/// Stored data that the check needs. A field is `None` if it has not been looked up yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Facts {
-    /// Stored state of the internal id.
+    /// Stored state of the channel.
     pub info: Option<Info>,
     /// The sender is a system account.
     pub system_sender: Option<bool>,
     /// Person channels: the receiver is a system account.
     pub system_receiver: Option<bool>,
-    /// The sender is on the deny list: that of the receiver in person channels, otherwise that of the channel.
+    /// The sender is on the deny list. In a person channel this is the receiver's list, otherwise the channel's list.
     pub denied: Option<bool>,
     /// The sender is a member of the channel.
     pub member: Option<bool>,
     /// The channel's allow list has entries.
     pub allow_any: Option<bool>,
-    /// The sender is on the allow list: that of the receiver in person channels, otherwise that of the channel.
+    /// The sender is on the allow list. In a person channel this is the receiver's list, otherwise the channel's list.
     pub allowed: Option<bool>,
-    /// The configuration turns off the allow lists of persons.
+    /// The configuration disables allow lists in person channels.
     pub person_allow_off: bool,
 }
 
-/// Set of facts.
+/// Set of fields of [`Facts`] that must be looked up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Needs(u8);
 
@@ -96,7 +96,7 @@ struct Walk {
 }
 
 impl Walk {
-    /// Value of a fact. A missing fact is noted and counts as false, so that the check continues as if the rule did not match.
+    /// Returns the value of a fact. An unknown fact is added to `missing` and treated as false, so that the check can continue.
     fn ask(&mut self, fact: Option<bool>, need: Needs) -> bool {
         if fact.is_none() {
             self.missing = self.missing.with(need);
@@ -104,7 +104,7 @@ impl Walk {
         fact.unwrap_or(false)
     }
 
-    /// Ends the check with a rule that matches. Its result counts only if no earlier fact is missing.
+    /// Ends the check with this result. If a fact for an earlier rule is missing, returns the missing facts instead.
     fn end(&self, reason: Reason) -> Result<Reason, Needs> {
         if self.missing.is_none() { Ok(reason) } else { Err(self.missing) }
     }
@@ -113,7 +113,7 @@ impl Walk {
 /// Returns [`Reason::SUCCESS`], or the reason of a refusal.
 ///
 /// # Errors
-/// The missing facts, as many as can be known at this point, so that one lookup is enough.
+/// Some facts are unknown. The error lists all facts that the check may need, so that the caller can look them up at once and call again.
 pub fn check(q: &Question<'_>, f: &Facts) -> Result<Reason, Needs> {
     let mut walk = Walk { missing: Needs::NONE };
     // State of the channel (`docs/protocol/semantics.md` §4.1).
@@ -166,7 +166,7 @@ fn members(kind: ChannelType, f: &Facts, mut walk: Walk) -> Result<Reason, Needs
         return walk.end(Reason::IN_BLACKLIST);
     }
     if kind == ChannelType::TEMP {
-        // COMPAT: members of temporary channels only receive.
+        // COMPAT: members of a temporary channel can receive messages, but cannot send.
         return walk.end(Reason::SUBSCRIBER_NOT_EXIST);
     }
     let member = walk.ask(f.member, Needs::MEMBER);
@@ -216,7 +216,7 @@ mod tests {
         for (kind, id) in [(6, "i"), (3, "v|s"), (10, "u1"), (11, "u1@bot")] {
             assert_eq!(ask(kind, id, "u1", ban), Reason::SUCCESS);
         }
-        // The ban holds for the API and for system accounts too.
+        // A ban also applies to the API and to system accounts.
         let q = Question { kind: ChannelType::GROUP, channel_id: "g", from_uid: "u1", system_device: true };
         assert_eq!(check(&q, &Facts { system_sender: Some(true), ..ban }), Ok(Reason::BAN));
     }
@@ -234,7 +234,7 @@ mod tests {
         assert_eq!(ask(1, "u2@u1", "u1", Facts { allowed: Some(true), ..strict }), Reason::SUCCESS);
         assert_eq!(ask(1, "u2@u1", "u1", Facts { denied: Some(true), ..strict }), Reason::IN_BLACKLIST);
         assert_eq!(ask(1, "u2@u1", "eve", free()), Reason::CHANNEL_ID_ERROR);
-        // Scenario 5: the deny list does not stop the API.
+        // The deny list does not apply to the API.
         let api = Question { kind: ChannelType::PERSON, channel_id: "u2@u1", from_uid: "u1", system_device: true };
         assert_eq!(check(&api, &denied), Ok(Reason::SUCCESS));
     }
@@ -243,7 +243,6 @@ mod tests {
     fn member_rows() {
         let stranger = Facts { member: Some(false), ..free() };
         assert_eq!(ask(2, "g1", "u1", free()), Reason::SUCCESS);
-        // Scenario 3.
         assert_eq!(ask(2, "g1", "u1", stranger), Reason::SUBSCRIBER_NOT_EXIST);
         assert_eq!(ask(2, "g1", "u1", Facts { denied: Some(true), ..stranger }), Reason::IN_BLACKLIST);
         let listed = Facts { allow_any: Some(true), ..free() };
@@ -278,7 +277,7 @@ mod tests {
     }
 
     proptest! {
-        /// A verdict stays the same, whatever the missing facts turn out to be. Asking always ends.
+        /// With all facts the check always returns a result. If it returns a result with only some of the facts, the result is the same.
         #[test]
         fn missing_facts_never_change_a_verdict(
             kind in 0_u8..14,

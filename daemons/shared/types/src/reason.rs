@@ -1,6 +1,6 @@
 //! Reason codes of CONNACK, SENDACK, DISCONNECT and SUBACK (`docs/protocol/client.md` §7).
 
-/// A reason code as it travels on the wire. Plugins may use any value, so this is a number with names, not an enum.
+/// A reason code, as a number on the wire. It is not an enum, because plugins may return any value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Reason(pub u8);
 
@@ -33,7 +33,7 @@ reasons! {
     IN_BLACKLIST = 4, "ReasonInBlacklist";
     /// The channel does not exist.
     CHANNEL_NOT_EXIST = 5, "ReasonChannelNotExist";
-    /// msgKey mismatch or undecodable payload.
+    /// The message key (`msgKey`) is wrong, or the payload cannot be decrypted.
     PAYLOAD_DECODE_ERROR = 9, "ReasonPayloadDecodeError";
     /// Refused by a plugin.
     NOT_ALLOW_SEND = 11, "ReasonNotAllowSend";
@@ -43,9 +43,9 @@ reasons! {
     NOT_IN_WHITELIST = 13, "ReasonNotInWhitelist";
     /// Storage or lookup failure, or a deadline that passed.
     SYSTEM_ERROR = 15, "ReasonSystemError";
-    /// The channel id breaks `docs/protocol/client.md` §9.
+    /// The channel id is invalid (`docs/protocol/client.md` §9).
     CHANNEL_ID_ERROR = 16, "ReasonChannelIDError";
-    /// The channel, or at CONNECT the user, is banned.
+    /// The channel is banned. In a CONNACK: the user is banned.
     BAN = 19, "ReasonBan";
     /// Encryption is on and the client sent no key.
     CLIENT_KEY_IS_EMPTY = 21, "ReasonClientKeyIsEmpty";
@@ -55,7 +55,7 @@ reasons! {
     NOT_SUPPORT_CHANNEL_TYPE = 23, "ReasonNotSupportChannelType";
     /// The channel is disbanded.
     DISBAND = 24, "ReasonDisband";
-    /// The sender is muted everywhere.
+    /// The sender is banned from sending to any channel.
     SEND_BAN = 25, "ReasonSendBan";
 }
 

@@ -18,11 +18,12 @@ impl Visitors {
     }
 }
 
-/// True when a visitor without a token may write to this channel: the own customer service, or a channel with members, which only backends add.
+/// True if a visitor without a token may write to this channel. The visitor's own customer service channel is allowed. So are channels with a member
+/// list, because only backends can add members, and membership is checked later.
 pub fn may_write(visitor: &str, kind: ChannelType, channel_id: &str) -> bool {
     match kind {
         ChannelType::CUSTOMER_SERVICE => channel_id.split_once('|').is_some_and(|(of, _)| of == visitor),
-        // These channels have no member list, so that a uid would be enough to write to them.
+        // These channels have no member list, so anybody who claims a visitor's uid could write to them.
         ChannelType::PERSON | ChannelType::AGENT | ChannelType::INFO => false,
         _ => true,
     }

@@ -1,14 +1,15 @@
-//! Filters of a request for conversations (`docs/protocol/semantics.md` §7.2). The cluster daemon applies them to most requests, the api to the others.
+//! Filters of a request that syncs a user's conversations (`docs/protocol/semantics.md` §7.2). Usually the cluster daemon applies them, and for some
+//! requests the api daemon does.
 
 use std::collections::HashMap;
 
 use crate::ChannelType;
 use crate::channel::person_peer;
 
-/// Usual size of `channel:type:sequence`. Unit: bytes.
+/// Typical size of one `channel:type:sequence` entry. Unit: bytes.
 const PART_BYTES: usize = 20;
 
-/// Messages that a client wants.
+/// Describes which messages a client wants.
 #[derive(Debug)]
 pub struct Wanted<'a> {
     /// Newest sequence that the client already has in each channel.
@@ -19,16 +20,16 @@ pub struct Wanted<'a> {
 }
 
 impl<'a> Wanted<'a> {
-    /// Reads the filters. `known`: `channel:type:sequence`, separated by `|`. `excluded`: channel types.
+    /// Parses the filters. `known` is a list of `channel:type:sequence` entries, separated by `|`. `excluded` lists the channel types to skip.
     pub fn new(known: &'a str, unread: bool, excluded: &'a [u8]) -> Self {
-        // Growing the map step by step would take as long as filling it.
+        // Reserve the capacity first. Growing the map would take as long as filling it.
         let mut all = HashMap::with_capacity(known.len() / PART_BYTES);
         all.extend(known.split('|').filter_map(one));
         Self { known: all, unread, excluded }
     }
 
-    /// Returns the sequence above which messages are wanted. `None`: the conversation is excluded. `named`: see [`outward`]. `read`: newest sequence
-    /// that the user has read.
+    /// Returns the sequence number above which the client wants messages, or `None` if the conversation is excluded. `named` is the channel id from
+    /// [`outward`]. `read` is the highest sequence number that the user has read.
     pub fn bound(&self, named: &str, kind: ChannelType, read: u32) -> Option<u32> {
         let known = self.known.get(&(named, kind.0)).copied();
         if known.is_none() && self.excluded.contains(&kind.0) {
@@ -48,7 +49,7 @@ fn one(part: &str) -> Option<((&str, u8), u32)> {
     parts.next().is_none().then(|| ((id, kind.parse().unwrap_or(0)), u32::try_from(seq).unwrap_or(u32::MAX)))
 }
 
-/// Channel id as the user names it. For a pair, the uid of the other user.
+/// Returns the channel id as the user sees it. For a person channel, this is the uid of the other user.
 pub fn outward<'a>(uid: &str, id: &'a str, kind: ChannelType) -> &'a str {
     let peer = if kind == ChannelType::PERSON { person_peer(id, uid) } else { None };
     peer.unwrap_or(id)

@@ -1,10 +1,10 @@
-//! Ids of a process, whatever its clock says.
+//! Tests the creation of message ids, also when the clock is wrong.
 
 use std::collections::HashSet;
 
 use super::*;
 
-/// 2026, and 2030: from 2028 on a double has steps of 512.
+/// One time in 2026 and one in 2030. From 2028 on, a double rounds ids to multiples of 512 instead of 256.
 const TIMES: [i64; 2] = [1_798_000_000_000, 1_900_000_000_000];
 
 fn maker(from_ms: i64, for_ms: i64, lane: usize) -> IdMaker {
@@ -72,14 +72,14 @@ fn a_clock_that_was_ahead_is_caught_up_with() {
     let [now, year] = TIMES;
     let maker = maker(year, 8_000, 0);
     let (mut last, mut doubles) = (0, HashSet::new());
-    // A message every 10 ms, after the clock was set right.
+    // The clock was ahead and has been corrected. Now a message arrives every 10 ms.
     for ms in (now..now + 60_000).step_by(10) {
         let id = maker.make(ms).expect("there is room");
         assert!(id > last && doubles.insert(double(id)));
         last = id;
     }
     assert!(time_ms(last) - year < 7_000, "ids run slower than the clock");
-    // Now the clock was wrong in the other direction: ids follow it at once.
+    // If the clock jumps forward, ids follow it as soon as there is a lease for the new time.
     assert_eq!(maker.make(year + 8_000), None);
     maker.renew(lease(year + 9_000, 8_000, 0));
     assert_eq!(maker.make(year + 9_001).map(time_ms), Some(year + 9_001));
@@ -115,7 +115,7 @@ fn a_lease_ends_and_another_lane_goes_on() {
 fn threads_never_get_the_same_id() {
     let [now, _] = TIMES;
     let maker = maker(now, 8_000, 0);
-    // All threads look at one clock.
+    // All threads share a simulated clock, which advances by 1 ms for every 200 ids.
     let clock = AtomicI64::new(now * 200);
     let id = |_| maker.make(clock.fetch_add(1, Ordering::Relaxed) / 200).expect("there is room");
     let ids: Vec<MessageId> = std::thread::scope(|scope| {

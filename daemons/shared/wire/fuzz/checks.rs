@@ -49,7 +49,7 @@ fn client_again(found: &ClientFrame<'_>, version: Version) {
 
 fn server_again(found: &ServerFrame<'_>, version: Version) {
     let mut out = Vec::new();
-    // A CONNACK shows by itself whether it has the fields of version 4.
+    // A CONNACK has a flag for the fields that version 4 added, so its layout does not depend on `version`. Choose the layout by its content.
     let encoded = match found {
         ServerFrame::Connack(x) if x.server_version == 0 && x.node_id == 0 => encode::connack(&mut out, x, Version::V1),
         ServerFrame::Connack(x) => encode::connack(&mut out, x, Version::V5),
@@ -69,8 +69,8 @@ fn server_again(found: &ServerFrame<'_>, version: Version) {
     assert_eq!(&decode_server(&again.head, again.body, version).expect("our own body"), found);
 }
 
-/// Checks every text of the stream: the splitter finds the same texts when the input arrives in two pieces, and parsing returns a request or an
-/// answer in valid JSON.
+/// Checks every JSON text in the stream. The splitter must find the same text when the input arrives in two pieces. The text is then parsed, and the
+/// answer to it must be exactly one complete JSON text.
 pub(crate) fn jsonrpc(bytes: &[u8]) {
     let mut rest = bytes;
     while let Ok(Some(text)) = wk_wire::jsonrpc::split(rest, JSON_BYTES_MAX) {
@@ -105,7 +105,7 @@ fn parse(text: &[u8]) {
     assert_eq!((found.start, found.end), (0, out.len()));
 }
 
-/// Checks that a header ends inside the input, and that every shorter prefix needs more bytes.
+/// Checks that a parsed PROXY header is not longer than the input, and that every shorter prefix gives `NeedMore`.
 pub(crate) fn proxy(bytes: &[u8]) {
     let result = wk_wire::proxy::parse(bytes);
     if let Proxy::Header { consumed, .. } = result {
@@ -116,7 +116,7 @@ pub(crate) fn proxy(bytes: &[u8]) {
     }
 }
 
-/// Checks that a decision does not change when more bytes arrive.
+/// Checks that the detected protocol does not change when more bytes arrive.
 pub(crate) fn detect(bytes: &[u8]) {
     for proxy in [ProxyMode::Auto, ProxyMode::Off, ProxyMode::Required] {
         for json in [true, false] {

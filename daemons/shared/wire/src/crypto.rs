@@ -16,12 +16,13 @@ use x25519_dalek::{PublicKey, StaticSecret};
 use crate::{RecvRef, SendRef};
 use wk_types::Reason;
 
-/// Standard alphabet with padding. Unused bits are ignored, as in the reference decoder.
+/// Base64 with the standard alphabet and padding. Unused trailing bits are ignored, as in the original server.
 pub(crate) const B64: GeneralPurpose =
     GeneralPurpose::new(&alphabet::STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
 
 const BLOCK: usize = 16;
-/// Size of one step of encryption and encoding. It is a multiple of 3 blocks, so that no base64 group is split. Unit: bytes.
+/// Data is encrypted and base64-encoded in chunks of this size. It is a multiple of 3 AES blocks, so a chunk splits neither a block nor a base64
+/// group. Unit: bytes.
 const CHUNK: usize = 384;
 const CHUNK_TEXT: usize = CHUNK / 3 * 4;
 const _: () = assert!(CHUNK.is_multiple_of(3 * BLOCK), "a chunk must be whole blocks and whole base64 groups");
@@ -32,7 +33,7 @@ pub enum KeyError {
     /// The client sent no key (reason 21).
     #[error("client key is empty")]
     Empty,
-    /// Not base64, shorter than 32 bytes, or a point that gives an all-zero secret (reason 2).
+    /// The key is not base64, is shorter than 32 bytes, or gives an all-zero shared secret (reason 2).
     #[error("client key is not usable")]
     Bad,
     /// The system's random number generator failed (reason 15).
@@ -55,7 +56,7 @@ impl KeyError {
 /// A payload cannot be decrypted: wrong message key, not base64, not whole blocks, empty, or bad padding. The reason is always
 /// [`Reason::PAYLOAD_DECODE_ERROR`], so that the peer does not learn which check failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("payload does not open with the session keys")]
+#[error("payload cannot be decrypted with the session keys")]
 pub struct PayloadError;
 
 impl PayloadError {
@@ -84,7 +85,7 @@ impl KeyPair {
         Ok(Self::from_secret(secret))
     }
 
-    /// Creates the pair of a private key. Any 32 bytes are valid.
+    /// Creates the key pair for a private key. Any 32 bytes are a valid private key.
     #[must_use]
     pub fn from_secret(secret: [u8; 32]) -> Self {
         let secret = StaticSecret::from(secret);
@@ -92,7 +93,7 @@ impl KeyPair {
         Self { secret, public }
     }
 
-    /// Returns the public key in base64, 44 characters: clientKey or serverKey.
+    /// Returns the public key in base64 (44 characters), as it is sent in `clientKey` or `serverKey`.
     #[must_use]
     pub fn public_b64(&self) -> String {
         B64.encode(self.public.as_bytes())
@@ -105,7 +106,7 @@ impl fmt::Debug for KeyPair {
     }
 }
 
-/// The IV of a connection: 16 characters of `0-9a-zA-Z`, or any other ASCII when a server sent it.
+/// The IV of a connection, which the protocol calls salt: 16 ASCII characters. This server generates only `0-9a-zA-Z`, but parsing accepts any ASCII.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Salt([u8; BLOCK]);
 
@@ -188,7 +189,7 @@ pub struct Accepted {
 ///
 /// # Errors
 ///
-/// Those of [`agree`], and [`KeyError::Random`].
+/// The errors of [`agree`], and [`KeyError::Random`].
 pub fn accept(client_key: &str) -> Result<Accepted, KeyError> {
     if client_key.is_empty() {
         return Err(KeyError::Empty);
@@ -210,8 +211,8 @@ pub fn random_msg_no() -> Result<String, KeyError> {
     Ok(String::from_utf8_lossy(&hex(&bytes)).into_owned())
 }
 
-/// Keys of one connection: 32 bytes. The key schedule (176 bytes in hardware, 704 in software) is computed for each use. That costs less than the
-/// memory for a million sessions.
+/// AES key and IV of one connection, 32 bytes in total. The expanded AES key is not stored, but computed for each use. Storing it would take 176
+/// bytes per session with AES hardware, and 704 bytes without, which is too much for a million sessions.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct SessionKeys {
     key: [u8; BLOCK],
@@ -289,12 +290,12 @@ impl SessionKeys {
         self.decrypt_payload(x.payload, out)
     }
 
-    /// Expands the key, for several operations in a row.
+    /// Expands the AES key, so that several operations can share the result.
     pub(crate) fn cipher(&self) -> Cipher {
         Cipher { key: Aes128Enc::new(&Array(self.key)), iv: self.iv }
     }
 
-    /// Decodes and decrypts after `start`. Returns the end of the plaintext.
+    /// Decodes `wire` from base64, appends it to `out` at offset `start`, and decrypts it in place. Returns the offset at which the plaintext ends.
     fn open(&self, wire: &[u8], out: &mut Vec<u8>, start: usize) -> Result<usize, PayloadError> {
         decode_b64(wire, out)?;
         let cipher_text = out.get_mut(start..).ok_or(PayloadError)?;
@@ -320,7 +321,7 @@ impl fmt::Debug for SessionKeys {
     }
 }
 
-/// Message key: 32 lower-case hex characters (client.md §10.3).
+/// Message key (`msgKey`): a keyed checksum of a message, as 32 lower-case hex characters (client.md §10.3).
 #[derive(Debug, Clone, Copy)]
 pub struct MsgKey([u8; 32]);
 
@@ -393,7 +394,8 @@ impl Cipher {
         })
     }
 
-    /// Returns the MD5 of the encrypted sign string in base64. `parts` passes the string in pieces.
+    /// Computes a message key: encrypts the text to sign, encodes the result in base64, and returns the MD5 of that in hex. `parts` supplies the text
+    /// in pieces.
     fn sign(&self, parts: impl FnOnce(&mut dyn FnMut(&[u8]))) -> MsgKey {
         let mut md5 = Md5::new();
         let mut stream = Stream::new(self);
@@ -404,7 +406,7 @@ impl Cipher {
     }
 }
 
-/// CBC encryption of a byte stream, which returns base64 text. It buffers one chunk.
+/// Streaming CBC encryptor. It buffers one chunk, and passes the ciphertext to a callback as base64 text.
 struct Stream<'k> {
     mode: cbc::Encryptor<&'k Aes128Enc>,
     chunk: [u8; CHUNK],
@@ -431,7 +433,7 @@ impl<'k> Stream<'k> {
         }
     }
 
-    /// Adds the padding (PKCS#7) and returns the rest.
+    /// Adds the PKCS #7 padding, and passes the remaining output to `take`.
     fn finish(mut self, take: &mut impl FnMut(&[u8])) {
         let pad_len = BLOCK - self.fill % BLOCK;
         let pad = u8::try_from(pad_len).unwrap_or(0);
@@ -454,7 +456,7 @@ impl<'k> Stream<'k> {
     }
 }
 
-/// Decodes a base64 text and appends its bytes. CR and LF are ignored, as in the reference.
+/// Decodes a base64 text and appends its bytes. CR and LF are ignored, as in the original server.
 pub(crate) fn decode_b64(text: &[u8], out: &mut Vec<u8>) -> Result<(), PayloadError> {
     if text.iter().any(|byte| matches!(byte, b'\r' | b'\n')) {
         let text: Vec<u8> = text.iter().copied().filter(|byte| !matches!(byte, b'\r' | b'\n')).collect();

@@ -16,7 +16,7 @@ pub enum ClientFrame<'a> {
     Connect(Connect),
     /// Message.
     Send(SendRef<'a>),
-    /// Receipt of a RECV.
+    /// Acknowledgement of a RECV.
     Recvack(Recvack),
     /// Heartbeat.
     Ping,
@@ -72,11 +72,11 @@ pub fn decode_client<'a>(head: &FrameHead, body: &'a [u8], version: Version) -> 
     })
 }
 
-/// Decodes the body of a frame from a server, for clients. `version` is that of the client, or that of the server if it is lower.
+/// Decodes the body of a frame from a server. Used by clients. `version` is the lower of the client's and the server's version.
 ///
 /// # Errors
 ///
-/// Those of [`decode_client`].
+/// The same errors as [`decode_client`].
 pub fn decode_server<'a>(head: &FrameHead, body: &'a [u8], version: Version) -> Result<ServerFrame<'a>, FrameError> {
     let reader = Reader::new(body);
     Ok(match head.kind {
@@ -93,7 +93,7 @@ pub fn decode_server<'a>(head: &FrameHead, body: &'a [u8], version: Version) -> 
     })
 }
 
-/// Returns the RECV in a whole frame; `None` for other frames. `version` is the one with which the frame was encoded.
+/// Decodes a whole frame, including its header, as a RECV. `None`: it is another type or invalid. `version` is the one with which it was encoded.
 #[must_use]
 pub fn decode_recv(frame: &[u8], version: Version) -> Option<RecvRef<'_>> {
     let frame = Frame::next(frame, LENGTH_MAX).ok()??;
@@ -115,7 +115,7 @@ fn connect(mut r: Reader<'_>) -> Result<Connect, FrameError> {
     })
 }
 
-/// One flag bit tells whether the server version and the node id are present: they always occur together (client.md §6.2).
+/// Decodes a CONNACK. One flag bit tells whether it has both the server version and the node id, or neither (client.md §6.2).
 fn connack(mut r: Reader<'_>, flags: Flags) -> Result<Connack, FrameError> {
     let full = flags.has_server_version();
     Ok(Connack {

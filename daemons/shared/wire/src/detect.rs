@@ -11,7 +11,8 @@ pub enum ProxyMode {
     /// Read a header if there is one.
     #[default]
     Auto,
-    /// Treat a header like any other unknown start, and close the connection. Also used for peers that are not trusted, and after a header was read.
+    /// Do not accept a PROXY header: a connection that starts with one is closed. This mode is also used for untrusted peers, and after a header was
+    /// read.
     Off,
     /// Close connections without a header.
     Required,
@@ -80,7 +81,7 @@ pub fn detect(bytes: &[u8], options: Options) -> Detect {
     }
 }
 
-/// JSON's white space.
+/// True for the bytes that JSON treats as white space.
 pub(crate) fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\r' | b'\n')
 }

@@ -1,7 +1,7 @@
 //! Encoders of all frames: each appends one whole frame to a buffer (client.md §3, §6).
 //!
-//! Each body layout is written once, against a `Sink`. A first pass counts the bytes, which gives the remaining length and finds strings that are
-//! too long. A second pass writes. If an encoder fails, the buffer is unchanged.
+//! Each body layout is defined once, as code that writes to a `Sink`, and this code runs twice. The first pass only counts the bytes, to get the body
+//! length and to find strings that are too long. The second pass writes the bytes. So if an encoder fails, the buffer is unchanged.
 
 use crate::crypto::{MsgKey, SessionKeys, sealed_len};
 use crate::frame::put_varint;
@@ -125,8 +125,8 @@ pub fn recv(out: &mut Vec<u8>, x: &RecvRef<'_>, version: Version) -> Result<(), 
     Ok(())
 }
 
-/// Appends a RECV. The plain payload is encrypted and signed with `keys`; `x.msg_key` is not used. The key is expanded once, and only `out` may
-/// allocate.
+/// Appends a RECV. The plain payload is encrypted and signed with `keys`; `x.msg_key` is not used. The AES key is expanded only once, and no memory
+/// is allocated except in `out`.
 ///
 /// # Errors
 ///
@@ -222,7 +222,7 @@ pub fn event(out: &mut Vec<u8>, x: &Event<'_>, _version: Version) -> Result<(), 
     Ok(())
 }
 
-/// Placeholder for a key that is not known yet.
+/// Placeholder for the message key, which can be computed only after the payload is encrypted.
 const KEY_PLACE: &str = "00000000000000000000000000000000";
 
 fn send_before_key(s: &mut dyn Sink, x: &SendRef<'_>, version: Version) {
@@ -306,7 +306,7 @@ trait Sink {
         self.bytes(&[value]);
     }
 
-    /// Adds a sequence number. A value that is too large for the version becomes the maximum.
+    /// Adds a sequence number. Before version 6 it has 32 bits, and larger values are written as `u32::MAX`.
     fn seq(&mut self, value: u64, version: Version) {
         if version.has_wide_seq() {
             self.bytes(&value.to_be_bytes());

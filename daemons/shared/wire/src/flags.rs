@@ -59,7 +59,7 @@ bits! {
     RED_DOT, red_dot, 0x2;
     /// Command message, which is delivered once.
     SYNC_ONCE, sync_once, 0x4;
-    /// Marks a retransmission. It does not show whether the message is a duplicate.
+    /// Marks a retransmission. Receivers cannot rely on this bit to detect duplicates.
     DUP, dup, 0x8;
     /// CONNACK only: the first body byte is the server version.
     HAS_SERVER_VERSION, has_server_version, 0x1;
@@ -78,7 +78,7 @@ impl Flags {
         self.0
     }
 
-    /// Returns the flags of a RECV for those of the SEND. `dup` is cleared, and `redDot` is cleared when the receiver is the sender
+    /// Converts the flags of a SEND to those of its RECV. `dup` is cleared. `redDot` is cleared if the RECV goes to the sender
     /// (client.md §3.2, §11.4).
     #[must_use]
     pub const fn for_recv(self, to_sender: bool) -> Self {
@@ -118,8 +118,9 @@ impl Setting {
         self.0
     }
 
-    /// Returns the setting of a RECV for the stored one (client.md §4, §10.5). Only receipt, signal, topic and stream are kept. Stream is removed
-    /// below version 5, because old SDKs read other fields there (client.md §6.4). noEncrypt tells whether this RECV has a plain payload.
+    /// Converts the stored setting of a message to the setting of a RECV (client.md §4, §10.5). Only the bits `RECEIPT`, `SIGNAL`, `TOPIC` and
+    /// `STREAM` are kept. `STREAM` is cleared before version 5, because old SDKs would then expect stream fields (client.md §6.4). `NO_ENCRYPT` is
+    /// set if this RECV has a plain payload.
     #[must_use]
     pub const fn for_recv(stored: Self, version: Version, encrypted: bool) -> Self {
         let kept = stored.0 & (Self::RECEIPT.0 | Self::SIGNAL.0 | Self::TOPIC.0 | Self::STREAM.0);

@@ -1,4 +1,5 @@
-//! Frame headers (type, flags, remaining length), and the splitter for a receive buffer (client.md §3).
+//! Parses frame headers, and finds whole frames in a receive buffer (client.md §3). A header has the type, the flags and the *remaining length*,
+//! which is the size of the body.
 
 use crate::Flags;
 use crate::limits::LENGTH_MAX;
@@ -115,7 +116,8 @@ impl FrameHead {
     ///
     /// # Errors
     ///
-    /// An unknown type, a length of more than four bytes, or a body above `limit`. Each is returned as soon as the bytes show it.
+    /// The type is unknown, the length has more than four bytes, or the body is larger than `limit`. The error is returned as soon as it can be
+    /// detected, even if the frame is incomplete.
     pub fn parse(buf: &[u8], limit: usize) -> Result<Option<Self>, FrameError> {
         let Some((&first, rest)) = buf.split_first() else { return Ok(None) };
         let kind = FrameType::from_byte(first)?;
@@ -157,7 +159,7 @@ impl<'a> Frame<'a> {
     ///
     /// # Errors
     ///
-    /// Those of [`split`].
+    /// The same errors as [`split`].
     pub fn next(buf: &'a [u8], limit: usize) -> Result<Option<Self>, FrameError> {
         let Some(head) = FrameHead::parse(buf, limit)? else { return Ok(None) };
         Ok(head.body(buf).map(|body| Self { head, body }))
@@ -167,19 +169,19 @@ impl<'a> Frame<'a> {
 /// Finds the frame at the start of `buf` without copying. Returns its header and its size in bytes. `limit` is the maximum size of the body in bytes,
 /// usually [`crate::limits::BODY_BYTES_MAX`].
 ///
-/// Returns `None` until the frame is complete. [`FrameHead::parse`] returns the size earlier.
+/// Returns `None` until the frame is complete. To get the size of an incomplete frame, use [`FrameHead::parse`].
 ///
 /// # Errors
 ///
-/// Those of [`FrameHead::parse`]. The connection cannot continue.
+/// The same errors as [`FrameHead::parse`]. The connection must be closed.
 pub fn split(buf: &[u8], limit: usize) -> Result<Option<(FrameHead, usize)>, FrameError> {
     let Some(head) = FrameHead::parse(buf, limit)? else { return Ok(None) };
     let total = head.total_len();
     Ok((buf.len() >= total).then_some((head, total)))
 }
 
-/// Parses a remaining length. Returns its value and its size in bytes, or `None` when it is incomplete. Forms with unnecessary bytes are accepted
-/// (client.md §3.3).
+/// Parses a remaining length. Returns its value and its size in bytes, or `None` when it is incomplete. Encodings that are longer than necessary are
+/// accepted (client.md §3.3).
 pub(crate) fn varint(bytes: &[u8]) -> Result<Option<(usize, usize)>, FrameError> {
     let mut value = 0_usize;
     for (at, &byte) in bytes.iter().take(4).enumerate() {

@@ -26,8 +26,8 @@ pub fn check_connect(x: &Connect) -> Result<(), Reason> {
     if x.device_id.len() <= ID_BYTES_MAX { Ok(()) } else { Err(Reason::AUTH_FAIL) }
 }
 
-/// Checks the channel id from a client. It must not be empty, longer than [`ID_BYTES_MAX`] bytes, or an internal command channel. It must not contain
-/// `@ # &` for a person, or `# &` for all other types.
+/// Checks a channel id from a client. It must not be empty, longer than [`ID_BYTES_MAX`] bytes, or the id of a command channel. It must not contain
+/// `#` or `&`. The id of a person channel must also not contain `@`.
 ///
 /// # Errors
 ///

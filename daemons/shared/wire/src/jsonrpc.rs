@@ -1,8 +1,8 @@
-//! JSON-RPC connections (client.md §14): texts in a byte stream, requests, answers and notifications.
+//! JSON-RPC connections (client.md §14): requests, answers and notifications. A *text* is one complete JSON value in the byte stream.
 //!
-//! A key is looked up in exact camelCase first, then in any letter case, then in snake_case. If the `connect` of a connection used snake_case,
-//! everything sent to it has each key in both forms ([`Dialect::Both`], client.md §14.7). These connections have no encryption, so payloads are
-//! plain.
+//! A key in a request is looked up in exact camelCase first, then in any letter case, then in snake_case. If a client's `connect` used snake_case,
+//! every object sent to this client has each key twice: in camelCase and in snake_case ([`Dialect::Both`], client.md §14.7). Payloads are never
+//! encrypted on JSON-RPC connections.
 
 mod object;
 mod params;
@@ -21,7 +21,7 @@ use wk_types::Reason;
 pub use parse::{Method, Request, RpcError, parse};
 pub use split::{SplitError, Splitter, Text, split};
 
-/// Id of a request: a string or a number. It is returned exactly as it was received.
+/// Id of a request: a string or a number. The answer repeats it exactly as it was received.
 #[derive(Clone)]
 pub struct Id(Box<RawValue>);
 
@@ -65,17 +65,17 @@ impl fmt::Debug for Id {
 /// Code of an error answer (client.md §14.6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorCode {
-    /// −32700: not JSON. On TCP the connection cannot continue, on WebSocket the message is skipped.
+    /// −32700: the text is not JSON. On TCP the connection is closed. On WebSocket only this message is skipped.
     Parse,
-    /// −32600: not an object, a wrong `jsonrpc`, a null id, no method.
+    /// −32600: the text is not an object, or it has a wrong `jsonrpc` version, an invalid id, or no method.
     InvalidRequest,
-    /// −32601.
+    /// −32601: the method is unknown.
     MethodNotFound,
     /// −32602: missing or wrong params, bad base64.
     InvalidParams,
-    /// −32603.
+    /// −32603: internal error.
     Internal,
-    /// A reason code: a refused `connect`.
+    /// A `connect` was refused. The error code is the reason code.
     Reason(Reason),
 }
 

@@ -6,7 +6,7 @@
 //!   of frequent frames. [`encode`] appends frames to a buffer.
 //! - **JSON-RPC**: [`jsonrpc::Splitter`] finds a text in a byte stream, [`jsonrpc::parse`] turns it into the same structs, and [`jsonrpc::results`] /
 //!   [`jsonrpc::notices`] write the answers.
-//! - **Before both**: [`detect::detect`] detects the protocol of a new connection, [`proxy::parse`] reads a PROXY header.
+//! - **Start of a connection**: [`detect::detect`] detects the protocol, and [`proxy::parse`] reads a PROXY header.
 //! - **Crypto**: [`crypto`] negotiates session keys, and encrypts and decrypts payloads.
 //! - **Rules**: [`ids`] checks the identifiers that clients choose.
 //!

@@ -1,22 +1,22 @@
 //! Limits of the client protocol (client.md §13). Unit: bytes, unless the name says otherwise.
 
-/// Largest remaining length of a client frame, checked as soon as the header is read (client.md §3.3).
+/// Maximum size of the body (remaining length) of a client frame. It is checked as soon as the header is read (client.md §3.3).
 pub const BODY_BYTES_MAX: usize = wk_types::limits::FRAME_BODY_BYTES_MAX;
-/// Largest frame head: type byte and four length bytes (client.md §3.3).
+/// Largest frame header: the type byte and four length bytes (client.md §3.3).
 pub const HEAD_BYTES_MAX: usize = 5;
 /// Largest whole client frame.
 pub const FRAME_BYTES_MAX: usize = HEAD_BYTES_MAX + BODY_BYTES_MAX;
-/// Largest remaining length that fits into four length bytes (client.md §3.3). Limit of the encoders.
+/// Largest body size that four length bytes can express (client.md §3.3). The encoders refuse larger frames.
 pub const LENGTH_MAX: usize = 268_435_455;
 /// Longest string the codec can carry (client.md §1).
 pub const STRING_BYTES_MAX: usize = 32_767;
 /// Longest uid, device id, channel id, client message number, topic or stream number (client.md §9.1).
 pub const ID_BYTES_MAX: usize = wk_types::limits::ID_BYTES_MAX;
-/// Largest JSON-RPC text: the base64 of the largest payload fits (client.md §13).
+/// Largest JSON-RPC text. It has room for the largest payload in base64 (client.md §13).
 pub const JSON_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of members that are read from one object of a JSON-RPC text. The largest known object has 9. Unit: members.
 pub const JSON_MEMBERS_MAX: usize = 64;
-/// Longest `id` of a JSON-RPC request, including quotes. It is limited because it is returned.
+/// Longest `id` of a JSON-RPC request, including quotes. It is limited because the answer repeats it.
 pub const JSON_ID_BYTES_MAX: usize = 512;
 /// Maximum size of the white space before the first byte that identifies the protocol.
 pub const LEADING_SPACE_BYTES_MAX: usize = 256;

@@ -27,7 +27,7 @@ pub struct Connect {
 /// CONNACK (client.md §6.2).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Connack {
-    /// Negotiated version. Sent from version 4; 0 when decoded from an older version.
+    /// Negotiated version. Sent only in version 4 and later; 0 in frames of older versions.
     pub server_version: u8,
     /// Server time minus the client's timestamp. Unit: ms.
     pub time_diff: i64,
@@ -37,11 +37,11 @@ pub struct Connack {
     pub server_key: String,
     /// The 16 ASCII characters of the IV, or empty.
     pub salt: String,
-    /// Node of the connection. Sent from version 4; 0 when decoded from an older version.
+    /// Node that has the connection. Sent only in version 4 and later; 0 in frames of older versions.
     pub node_id: u64,
 }
 
-/// Stream fields of a message (versions 2 to 4 with [`Setting::STREAM`]; JSON-RPC).
+/// Stream fields of a message. They are sent in versions 2 to 4 if [`Setting::STREAM`] is set, and in JSON-RPC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StreamRef<'a> {
     /// RECV only: 0 start, 1 middle, 2 end.
@@ -59,7 +59,7 @@ pub struct SendRef<'a> {
     pub flags: Flags,
     /// Setting.
     pub setting: Setting,
-    /// Counter of the client, which is returned. 0 from JSON-RPC.
+    /// Sequence number that the client chose. The SENDACK repeats it. Always 0 for JSON-RPC.
     pub client_seq: u32,
     /// Unique message number that the client chose; may be empty.
     pub client_msg_no: &'a str,
@@ -71,7 +71,7 @@ pub struct SendRef<'a> {
     pub channel_type: ChannelType,
     /// Lifetime, 0 = unlimited. Unit: s.
     pub expire: u32,
-    /// 32 hex characters or empty (client.md §10.3).
+    /// Message key, a keyed checksum: 32 hex characters, or empty (client.md §10.3).
     pub msg_key: &'a str,
     /// Topic; only with [`Setting::TOPIC`].
     pub topic: &'a str,
@@ -99,14 +99,14 @@ impl SendRef<'_> {
     }
 }
 
-/// SEND (client.md §6.3) that owns its data: from JSON-RPC, or kept by a client. Fields as in [`SendRef`].
+/// SEND (client.md §6.3) that owns its data. Used for JSON-RPC, and by clients that keep a SEND. The fields are the same as in [`SendRef`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Send {
     /// Flags of the frame.
     pub flags: Flags,
     /// Setting.
     pub setting: Setting,
-    /// Counter of the client. 0 from JSON-RPC.
+    /// Sequence number that the client chose. Always 0 for JSON-RPC.
     pub client_seq: u32,
     /// Unique message number that the client chose; may be empty.
     pub client_msg_no: String,
@@ -122,7 +122,7 @@ pub struct Send {
     pub msg_key: String,
     /// Topic.
     pub topic: String,
-    /// Payload: in wire format from a frame, always plain from JSON-RPC.
+    /// Payload. It is in wire format if it comes from a binary frame, and always plain if it comes from JSON-RPC.
     pub payload: Vec<u8>,
 }
 
@@ -153,10 +153,10 @@ pub struct Sendack<'a> {
     pub flags: Flags,
     /// Id of the message, also after a failure.
     pub message_id: i64,
-    /// Counter of the SEND.
+    /// `client_seq` of the SEND.
     pub client_seq: u32,
-    /// Sequence number in the channel; 0 when the message is not stored. Below version 6 it is sent with 32 bits, and larger values become
-    /// `u32::MAX`. That cannot happen, because channels refuse to grow beyond it (client.md §11.1).
+    /// Sequence number in the channel; 0 when the message is not stored. Before version 6 it is sent with 32 bits. This is enough, because channels
+    /// refuse messages beyond `u32::MAX` (client.md §11.1).
     pub message_seq: u64,
     /// Result.
     pub reason: Reason,
@@ -171,7 +171,7 @@ pub struct RecvRef<'a> {
     pub flags: Flags,
     /// Setting; see [`Setting::for_recv`].
     pub setting: Setting,
-    /// 32 hex characters or empty. [`crate::encode::recv_sealed`] ignores it and creates the key.
+    /// Message key: 32 hex characters, or empty. [`crate::encode::recv_sealed`] ignores this field and computes the key itself.
     pub msg_key: &'a str,
     /// Uid of the sender; empty for the system account.
     pub from_uid: &'a str,
@@ -187,7 +187,7 @@ pub struct RecvRef<'a> {
     pub stream: StreamRef<'a>,
     /// Id of the message.
     pub message_id: i64,
-    /// Sequence number in the channel, 0 when the message is not stored. Width as in [`Sendack::message_seq`].
+    /// Sequence number in the channel; 0 when the message is not stored. Before version 6 it is sent with 32 bits.
     pub message_seq: u64,
     /// Time in seconds since 1970.
     pub timestamp: i32,
@@ -280,7 +280,7 @@ pub struct Recvack {
     pub flags: Flags,
     /// Id of the message.
     pub message_id: i64,
-    /// Sequence number of the message. Width as in [`Sendack::message_seq`].
+    /// Sequence number of the message. Before version 6 it is sent with 32 bits.
     pub message_seq: u64,
 }
 
@@ -309,7 +309,7 @@ impl SubAction {
 pub struct Sub {
     /// Setting.
     pub setting: Setting,
-    /// Subscription number that the client chose, often empty. It is returned.
+    /// Subscription number that the client chose, often empty. The SUBACK repeats it.
     pub sub_no: String,
     /// Channel id.
     pub channel_id: String,
@@ -344,7 +344,8 @@ pub struct Suback {
     pub reason: Reason,
 }
 
-/// EVENT (client.md §6.9), borrowed. Servers send it only to JSON-RPC connections, and from version 5: see [`crate::Version::has_event`].
+/// EVENT (client.md §6.9), borrowed. Servers send it to JSON-RPC clients, and to binary clients of version 5 or later: see
+/// [`crate::Version::has_event`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Event<'a> {
     /// Event id; never empty for JSON-RPC.

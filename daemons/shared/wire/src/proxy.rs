@@ -39,7 +39,7 @@ pub fn parse(bytes: &[u8]) -> Proxy {
     }
 }
 
-/// True when `bytes` begins with `start`. `None`: it matches so far, but is too short.
+/// Returns whether `bytes` begins with `start`. `None`: `bytes` matches so far, but is shorter than `start`.
 fn starts(bytes: &[u8], start: &[u8]) -> Option<bool> {
     if bytes.len() >= start.len() {
         return Some(bytes.starts_with(start));
@@ -108,7 +108,7 @@ fn v2(bytes: &[u8]) -> Proxy {
     }
 }
 
-/// Parses source address, target address, source port and target port. TLVs may follow.
+/// Returns the source address and port of a version 2 header for TCP over IPv4. The target and any extensions (TLVs) are ignored.
 fn v2_tcp4(rest: &[u8]) -> Option<SocketAddr> {
     let (source, rest) = rest.split_first_chunk::<4>()?;
     let (_target, rest) = rest.split_first_chunk::<4>()?;

@@ -44,7 +44,7 @@ impl<'a> Reader<'a> {
         if wide { self.u64(field) } else { self.u32(field).map(u64::from) }
     }
 
-    /// Reads a string. A length of 0x8000 or more is negative, and so an error.
+    /// Reads a string. Its length is a signed 16-bit number, so 0x8000 and above are negative and cause an error.
     pub(crate) fn str(&mut self, field: &'static str) -> Result<&'a str, FrameError> {
         let count = self.array(field).map(i16::from_be_bytes)?;
         let count = usize::try_from(count).map_err(|_| FrameError::Short(field))?;

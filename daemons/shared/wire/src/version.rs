@@ -2,7 +2,7 @@
 
 /// Latest protocol version that this server supports.
 pub const VERSION_MAX: u8 = 6;
-/// Version of a JSON-RPC `connect` without a version, or with 0 (client.md §14.3).
+/// Version that is assumed if a JSON-RPC `connect` has no version, or version 0 (client.md §14.3).
 pub const VERSION_JSONRPC_DEFAULT: u8 = 5;
 
 /// Negotiated version of a connection, 0 to [`VERSION_MAX`]. 0 behaves like 1 (client.md §5).
@@ -23,7 +23,7 @@ impl Version {
     /// Version 6: 64-bit sequence numbers.
     pub const V6: Self = Self(6);
 
-    /// Returns the version for both sides: the smaller one of the client's version and [`VERSION_MAX`].
+    /// Returns the version that both sides use: the client's version, but at most [`VERSION_MAX`].
     #[must_use]
     pub const fn negotiate(client: u8) -> Self {
         Self(if client < VERSION_MAX { client } else { VERSION_MAX })
@@ -35,7 +35,7 @@ impl Version {
         self.0
     }
 
-    /// True when SEND and RECV have stream fields, if the setting says so: versions 2 to 4.
+    /// True for versions 2 to 4, in which SEND and RECV have stream fields if their setting has the stream bit.
     #[must_use]
     pub const fn has_stream_fields(self) -> bool {
         self.0 >= 2 && self.0 < 5
@@ -47,8 +47,8 @@ impl Version {
         self.0 >= 3
     }
 
-    /// True when CONNACK has the server version and the node id. The specification requires a client version above 3 (client.md §6.2). The negotiated
-    /// version gives the same result, because [`VERSION_MAX`] is above 3.
+    /// True when CONNACK has the server version and the node id: from version 4. The specification tests the client's version (client.md §6.2).
+    /// Testing the negotiated version gives the same result, because [`VERSION_MAX`] is at least 4.
     #[must_use]
     pub const fn has_server_version(self) -> bool {
         self.0 >= 4

@@ -5,7 +5,8 @@ use super::results::header;
 use super::write::{self, Writer};
 use crate::{Disconnect, Event, RecvRef, Setting};
 
-/// Appends a message. `x.payload` is plain; `x.msg_key` is not used. `header` is always present, because some SDKs require it.
+/// Appends a `recv` notification with a message. `x.payload` must be unencrypted, and `x.msg_key` is not used. The member `header` is always written,
+/// because some SDKs require it.
 pub fn recv(out: &mut Vec<u8>, x: &RecvRef<'_>, dialect: Dialect) {
     out.reserve(x.payload.len() / 3 * 4 + 512);
     notice(out, "recv", dialect, |w| {
@@ -29,7 +30,7 @@ pub fn recv(out: &mut Vec<u8>, x: &RecvRef<'_>, dialect: Dialect) {
     });
 }
 
-/// Appends an event. `data` becomes a string with the JSON text. The caller must check that neither id nor type is empty (client.md §6.9).
+/// Appends an `event` notification. `x.data` is written as a JSON string. The caller must check that neither id nor type is empty (client.md §6.9).
 pub fn event(out: &mut Vec<u8>, x: &Event<'_>, dialect: Dialect) {
     let data = String::from_utf8_lossy(x.data);
     notice(out, "event", dialect, |w| {
@@ -40,7 +41,7 @@ pub fn event(out: &mut Vec<u8>, x: &Event<'_>, dialect: Dialect) {
     });
 }
 
-/// Appends a disconnect notification. Close the connection after it, with the delay of client.md §8.4.
+/// Appends a `disconnect` notification. The caller must then close the connection, after the delay that client.md §8.4 specifies.
 pub fn disconnect(out: &mut Vec<u8>, x: &Disconnect, dialect: Dialect) {
     notice(out, "disconnect", dialect, |w| {
         w.int("reasonCode", x.reason.0);

@@ -1,4 +1,4 @@
-//! Members of a JSON object, with their values as raw text. Keys can be looked up in any form.
+//! Members of a JSON object, with their values as raw text. A lookup finds a key in camelCase, in any letter case, or in snake_case.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -17,8 +17,8 @@ pub(super) struct Object<'a> {
 }
 
 impl<'a> Object<'a> {
-    /// Returns the value of `key`, which must be in camelCase. `null` counts as missing. If a key occurs twice, the last one is used. Both rules are
-    /// those of the reference.
+    /// Returns the value of `key`, which must be in camelCase. As in the original server, `null` counts as missing, and the last value is used if a
+    /// key occurs twice.
     pub(super) fn get(&self, key: &str) -> Option<&'a RawValue> {
         let exact = self.find(|name| name == key);
         let found = exact.or_else(|| self.find(|name| name.eq_ignore_ascii_case(key))).or_else(|| {

@@ -20,7 +20,7 @@ pub(super) fn connect(o: &Object<'_>) -> Result<Connect, Wrong> {
         uid: required(o, "uid")?,
         token: optional(o, "token")?,
         client_timestamp: optional(o, "clientTimestamp")?,
-        // Ignored, because these connections have no encryption.
+        // A key from the client is ignored, because JSON-RPC connections have no payload encryption.
         client_key: String::new(),
     })
 }
@@ -67,7 +67,7 @@ pub(super) fn sub(o: &Object<'_>, action: SubAction) -> Result<Sub, Wrong> {
     })
 }
 
-/// Type of an event. Its other members have no effect.
+/// Returns the type of an event. Its other members are ignored.
 pub(super) fn event(o: &Object<'_>) -> Result<String, Wrong> {
     required(o, "type")
 }
@@ -133,7 +133,7 @@ fn payload(raw: &RawValue) -> Option<Vec<u8>> {
     }
 }
 
-/// Removes white space between the tokens of a JSON text. Order and notation stay.
+/// Removes white space between the tokens of a JSON text. The tokens and their order are unchanged.
 fn compact(text: &str) -> Vec<u8> {
     let (mut in_string, mut escaped) = (false, false);
     let mut kept = Vec::with_capacity(text.len());

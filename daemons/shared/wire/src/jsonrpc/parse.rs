@@ -14,9 +14,9 @@ use crate::{Connect, Disconnect, Recvack, Send, Sub, SubAction};
 pub enum Method {
     /// Login.
     Connect(Connect),
-    /// Message with a plain payload. The server fills in an empty client message number.
+    /// Message with a plain payload. If its client message number is empty, the gateway generates one.
     Send(Send),
-    /// Receipt of a message.
+    /// Acknowledgement of a received message.
     Recvack(Recvack),
     /// Heartbeat.
     Ping,
@@ -26,7 +26,7 @@ pub enum Method {
     Subscribe(Sub),
     /// Unsubscribe.
     Unsubscribe(Sub),
-    /// Event of a client, of this type.
+    /// Event from the client. The value is its type.
     Event(String),
     /// A notification with an unknown method, which is ignored.
     Unknown,
@@ -39,7 +39,7 @@ pub struct Request {
     pub id: Option<Id>,
     /// Method and params.
     pub method: Method,
-    /// [`Dialect::Both`] when a key was found only in snake_case. The value of `connect` applies to the whole connection.
+    /// [`Dialect::Both`] if a key was found only in snake_case. The dialect of the `connect` request applies to the whole connection.
     pub dialect: Dialect,
 }
 
@@ -61,7 +61,8 @@ pub struct RpcError {
 ///
 /// # Errors
 ///
-/// The error to return, unless it belongs to a notification. Before a successful `connect`, the connection is closed after it.
+/// The error to send to the client. It is not sent if the text was a notification. If the client has not logged in yet, the caller must then close
+/// the connection.
 pub fn parse(text: &[u8]) -> Result<Request, RpcError> {
     let refuse = |code, message| RpcError { id: None, code, message, notification: false };
     if text.len() > JSON_BYTES_MAX {
@@ -87,7 +88,8 @@ pub fn parse(text: &[u8]) -> Result<Request, RpcError> {
     Ok(Request { id, method, dialect })
 }
 
-/// Returns the error for a value that is not an object. It is an invalid request only if the whole text is valid JSON, which `[1` is not.
+/// Returns the error for a text that is not an object, or has too many members. If the whole text is valid JSON, this is an invalid request.
+/// Otherwise, as for `[1`, it is a parse error.
 fn refuse_data(text: &str) -> RpcError {
     let whole = serde_json::from_str::<&RawValue>(text).is_ok();
     let (code, message) =
@@ -133,7 +135,7 @@ fn read(method: &str, envelope: &Object<'_>, has_id: bool) -> Result<(Method, Di
     }
 }
 
-/// Returns a fixed text for a wrong member, so that no part of the request is returned.
+/// Returns the error text for an invalid member. The texts are constants, so that no part of the request is echoed.
 fn wrong_text(member: &'static str) -> &'static str {
     match member {
         "uid" => "wrong or missing param: uid",

@@ -18,7 +18,7 @@ pub fn connect(out: &mut Vec<u8>, id: &Id, x: &Connack, dialect: Dialect) {
     });
 }
 
-/// Answer to `send`, also after a failure.
+/// Answer to `send`. A refused message also gets this answer, with its reason code.
 pub fn send(out: &mut Vec<u8>, id: &Id, x: &Sendack<'_>, dialect: Dialect) {
     result(out, id, dialect, |w| {
         header_if(w, x.flags);
@@ -33,7 +33,7 @@ pub fn pong(out: &mut Vec<u8>, id: &Id) {
     empty(out, id);
 }
 
-/// The result `{}`: answer to `recvack` and `disconnect`, if they have an id.
+/// Appends the empty result `{}`, which answers `recvack`, `disconnect` and `event`.
 pub fn empty(out: &mut Vec<u8>, id: &Id) {
     result(out, id, Dialect::Camel, |_| {});
 }
@@ -49,7 +49,7 @@ pub fn subscription(out: &mut Vec<u8>, id: &Id, x: &Suback, dialect: Dialect) {
     });
 }
 
-/// Error answer. It has no id when that of the request could not be read.
+/// Appends an error answer. `id` is `None` if the id of the request could not be read.
 pub fn error(out: &mut Vec<u8>, id: Option<&Id>, code: ErrorCode, message: &str) {
     write::object(out, Dialect::Camel, |w| {
         w.str("jsonrpc", "2.0");

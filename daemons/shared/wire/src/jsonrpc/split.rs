@@ -1,5 +1,5 @@
-//! Finds JSON texts in a byte stream (client.md §14.1). White space between them is skipped, strings and escapes are respected, and nothing is
-//! allocated.
+//! Finds JSON texts (complete top-level values) in a byte stream, without allocating (client.md §14.1). It skips white space between texts, and
+//! ignores brackets inside strings.
 
 use crate::detect::is_space;
 
@@ -12,20 +12,21 @@ pub struct Text {
     pub end: usize,
 }
 
-/// The byte stream cannot be split. There is no way to continue, so the connection gets the error −32700 and is closed.
+/// The byte stream cannot be split into texts. The client gets an error answer, and the connection is closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SplitError {
     /// A text begins with this byte instead of a bracket.
     #[error("json text starts with byte {0:#04x}")]
     Start(u8),
-    /// A text with the white space before it is longer than the limit.
+    /// A text, including the white space before it, is longer than the limit.
     #[error("json text is over the limit of {0} bytes")]
     OverLimit(usize),
 }
 
 /// Splitter that remembers its position, so that each byte is read once even if a text arrives in many pieces.
 ///
-/// A text is an object or an array. An array is not a valid request, but it has an end, so that the connection can continue.
+/// A text is an object or an array. An array is not a valid request, but the splitter finds its end, so the connection can continue after an error
+/// answer.
 #[derive(Debug, Clone)]
 pub struct Splitter {
     bytes_max: usize,
@@ -66,8 +67,8 @@ impl Splitter {
         if window.len() >= self.bytes_max { Err(SplitError::OverLimit(self.bytes_max)) } else { Ok(None) }
     }
 
-    /// Returns the size of the white space at the front of the buffer, which can be removed before the next call. It is 0 if a text has begun.
-    /// Otherwise the splitter begins again.
+    /// Returns the number of white-space bytes at the front of the buffer, or 0 if a text has begun. The caller must remove these bytes before the
+    /// next call of [`Splitter::next`].
     pub fn drain_space(&mut self) -> usize {
         if self.start.is_some() { 0 } else { std::mem::take(&mut self.at) }
     }
@@ -104,11 +105,11 @@ impl Splitter {
     }
 }
 
-/// Returns the first text of `buf`, without state between calls. For whole messages.
+/// Returns the first text of `buf`, without keeping state between calls. Use it for input that is already complete.
 ///
 /// # Errors
 ///
-/// Those of [`Splitter::next`].
+/// The same errors as [`Splitter::next`].
 pub fn split(buf: &[u8], bytes_max: usize) -> Result<Option<Text>, SplitError> {
     Splitter::new(bytes_max).next(buf)
 }

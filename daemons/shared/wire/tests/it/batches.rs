@@ -1,4 +1,4 @@
-//! Splitter tests with the vectors `batches`, `varint`, `varint_bad`.
+//! Tests the splitting of frames with the test vectors `batches`, `varint` and `varint_bad`.
 
 use wk_wire::frame::{FrameHead, split};
 use wk_wire::limits::{BODY_BYTES_MAX, LENGTH_MAX};

@@ -5,10 +5,10 @@ use crate::fixture::crate_dir;
 #[path = "../../fuzz/checks.rs"]
 mod checks;
 
-/// Number of mutants for each file of the corpus. With the present corpus a run takes about a second.
+/// Number of mutated inputs for each file of the corpus. With the present corpus, a run takes about a second.
 const MUTANTS: usize = 60;
 
-/// Random numbers by xorshift64, so that every run has the same mutants.
+/// xorshift64 generator with a fixed seed, so that every run tests the same inputs.
 struct Random(u64);
 
 impl Random {

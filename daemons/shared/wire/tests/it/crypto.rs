@@ -1,4 +1,4 @@
-//! Vectors `crypto` and `large`.
+//! Tests key agreement and payload encryption, mainly with the test vectors `crypto` and `large`.
 
 use serde_json::Value;
 use sha2::{Digest, Sha256};

@@ -1,4 +1,4 @@
-//! Reads the vector files and converts their frames to structs.
+//! Reads the files with test vectors, and converts their frames to structs.
 
 use std::path::Path;
 
@@ -34,7 +34,7 @@ pub(crate) fn text<'a>(value: &'a Value, key: &str) -> &'a str {
     value[key].as_str().unwrap_or_else(|| panic!("{key} is no string in {value}"))
 }
 
-/// A number, or a string of digits; 0 when absent.
+/// Reads a JSON number, or a string of digits. Returns 0 if the key is missing.
 pub(crate) fn number<T: TryFrom<i128>>(value: &Value, key: &str) -> T {
     let number = match &value[key] {
         Value::Null => 0,
@@ -57,21 +57,21 @@ pub(crate) fn version(vector: &Value) -> Version {
     Version::negotiate(number(vector, "proto_version"))
 }
 
-/// Key material of a `crypto` entry.
+/// Returns the session keys of the `crypto` vector with this id.
 pub(crate) fn session(vectors: &Value, id: &str) -> SessionKeys {
     let entry = list(vectors, "crypto").iter().find(|entry| text(entry, "id") == id).unwrap();
     let pair = KeyPair::from_secret(hex(text(entry, "server_private_hex")).try_into().unwrap());
     agree(&pair, text(entry, "client_key"), Salt::parse(text(entry, "salt_iv_ascii")).unwrap()).unwrap()
 }
 
-/// The one frame in `bytes`.
+/// Checks that `bytes` is exactly one frame, and returns it.
 pub(crate) fn whole(bytes: &[u8]) -> Frame<'_> {
     let frame = Frame::next(bytes, wk_wire::limits::LENGTH_MAX).unwrap().unwrap();
     assert_eq!(frame.head.total_len(), bytes.len());
     frame
 }
 
-/// A vector with decoded bytes, from which borrowed frames can be built.
+/// A test vector whose hex fields are decoded, so that frames can borrow the bytes.
 pub(crate) struct Fixture<'v> {
     pub(crate) vector: &'v Value,
     pub(crate) bytes: Vec<u8>,

@@ -1,4 +1,4 @@
-//! Vectors `frames`, of all versions.
+//! Tests encoding and decoding in all protocol versions with the test vectors `frames`.
 
 use serde_json::Value;
 use wk_wire::{decode_client, decode_server};
@@ -72,7 +72,8 @@ fn every_vector_of_version_6_encodes_and_decodes() {
 fn a_cut_body_is_an_error_and_never_a_frame() {
     for vectors in [vectors(), vectors_v6()] {
         for vector in list(&vectors, "frames") {
-            // Some frames have valid shorter forms: those that end with all remaining bytes, and SENDACK in version 6, whose end is optional.
+            // Skip frames that can still be valid when truncated. SEND, RECV and EVENT end with a payload of any length, and the last field of a
+            // version 6 SENDACK is optional.
             if ["SEND", "RECV", "EVENT"].contains(&text(vector, "type")) || text(vector, "id").starts_with("sendack-v6") {
                 continue;
             }

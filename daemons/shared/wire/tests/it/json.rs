@@ -1,4 +1,4 @@
-//! Vectors `json_rpc`.
+//! Tests JSON-RPC with the test vectors `json_rpc`.
 
 use serde_json::{Value, json};
 use wk_types::{ChannelType, DeviceFlag, Reason};
@@ -17,7 +17,7 @@ fn request(id: &str) -> Request {
     parse(text(&entry(id), "text").as_bytes()).unwrap_or_else(|error| panic!("{id}: {error:?}"))
 }
 
-/// Checks that the result equals that of the reference.
+/// Checks that a parsed request equals the result of the original server, which the vector has under `reference`.
 fn check_reference(id: &str, method: &Method, expected: &Value) {
     let flags = Fixture::new(&json!({ "flags": expected["flags"], "fields": {} })).flags();
     match method {
@@ -113,7 +113,7 @@ fn answers_and_notices_are_as_specified() {
             }
             let mut written: Value = serde_json::from_slice(&out).unwrap();
             if dialect == Dialect::Camel {
-                // `Value` does not keep the order of keys. The file does, so the texts are compared as well.
+                // `Value` does not keep the order of keys. So check the order separately, by searching for the output in the text of the vector file.
                 let file = std::fs::read_to_string(crate_dir().join("testdata/vectors/v1/wire-vectors.json")).unwrap();
                 let compact: String = file.split('\n').map(str::trim_start).collect::<String>().replace("\": ", "\":");
                 let text_of_ours = String::from_utf8(out).unwrap();
@@ -126,7 +126,7 @@ fn answers_and_notices_are_as_specified() {
     }
 }
 
-/// Removes every snake_case key, after checking that it repeats its camelCase sibling.
+/// Removes every snake_case key, and checks that each camelCase key had a snake_case twin.
 fn drop_snake_case(value: &mut Value) {
     let Value::Object(members) = value else { return };
     for member in members.values_mut() {

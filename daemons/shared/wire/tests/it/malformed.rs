@@ -1,4 +1,4 @@
-//! Vectors `malformed` and `proxy_protocol`.
+//! Tests invalid input and PROXY headers with the test vectors `malformed` and `proxy_protocol`.
 
 use serde_json::Value;
 use wk_types::Reason;
@@ -12,7 +12,7 @@ use wk_wire::{ClientFrame, FrameType, Version, decode_client};
 
 use crate::fixture::*;
 
-/// Result for a gateway that reads a vector.
+/// Reaction of a gateway to the bytes of a test vector.
 #[derive(Debug, PartialEq)]
 enum Outcome<'a> {
     Close,

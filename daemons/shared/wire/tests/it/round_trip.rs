@@ -13,9 +13,9 @@ use wk_wire::{
 
 use crate::fixture::{encode_client, encode_server, whole};
 
-/// All strings that a frame can need.
+/// Enough random strings to fill any frame.
 type Texts = (String, String, String, String, String, String);
-/// All numbers that a frame can need.
+/// Enough random numbers to fill any frame.
 type Numbers = (u8, u8, u8, u32, u64, i64, i32);
 
 fn texts() -> impl Strategy<Value = Texts> {

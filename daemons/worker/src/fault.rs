@@ -17,7 +17,7 @@ pub enum Bug {
     NoFence,
     /// `no-cursor`: a channel worker starts at the end of the journal, not at the stored cursors.
     NoCursor,
-    /// `no-owed-row`: a change of a list is stored without the conversation changes that it owes.
+    /// `no-owed-row`: a change of a list is stored without the record of its pending conversation changes.
     NoOwedRow,
     /// `no-row-wait`: a cursor does not wait until the conversations of a first message are created.
     NoRowWait,

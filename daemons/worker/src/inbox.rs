@@ -17,7 +17,7 @@ pub enum Event<A> {
     Peer(Peer, PeerEvent),
     /// Tokens of outgoing items that are settled.
     Done(Vec<u64>),
-    /// Outgoing items whose receiver will not return.
+    /// Outgoing items whose receiver is permanently gone.
     Lost(Vec<Lost>),
     /// An outgoing item that two receivers were handling when they crashed.
     Poisoned(Poisoned),
@@ -44,7 +44,7 @@ impl<A> Inbox<A> {
         self.wake.notify_one();
     }
 
-    /// Adds tokens of settled items. They join the last event if that has tokens too.
+    /// Adds tokens of settled items. If the last event in the inbox is also `Done`, the tokens are appended to it.
     pub fn done(&self, tokens: &[u64]) {
         let mut events = self.events.lock();
         if let Some(Event::Done(list)) = events.last_mut() {

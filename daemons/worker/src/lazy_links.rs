@@ -15,7 +15,7 @@ impl std::fmt::Debug for LazyLinks {
 }
 
 impl LazyLinks {
-    /// Stores `make`, which starts the links. It has to run inside a tokio runtime.
+    /// Stores `make`, which starts the links. `make` must be called inside a tokio runtime.
     pub fn new(make: impl Fn() -> LinkSet + Send + 'static) -> Self {
         Self { make: Box::new(make), made: None }
     }

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use wk_types::limits::{BATCH_BYTES_MAX, PAYLOAD_BYTES_MAX, SEND_DEADLINE};
 
-/// Rows that a user worker caches: this number of info rows, and the same number of device rows.
+/// Maximum number of cached rows of each kind (info, device, visitor) in a user worker.
 pub const USER_ROWS_MAX: usize = 200_000;
-/// Items that wait in a user worker until sessions are known: CONNECTs, and SENDs of a gateway whose sessions are missing. Above it, the answer
-/// is reason 15.
+/// Maximum number of CONNECTs and SENDs that wait in a user worker until the gateways have reported their sessions. Further ones are refused with
+/// reason 15.
 pub const PARKED_MAX: usize = 65_536;
 /// Outdated entries allowed in the file of reported connections ([`crate::user::roll`]). It is rewritten when it has more changes than this
 /// number plus twice the open connections.
@@ -20,9 +20,9 @@ pub const LOGOUTS_MAX: usize = 16_384;
 pub const LOOKUP_QUERIES_MAX: usize = 4096;
 /// Commands in one change of metadata. More go into the next change.
 pub const PROPOSE_COMMANDS_MAX: usize = 2048;
-/// Pause before a retry of owed conversation changes.
+/// Pause before pending conversation changes are retried.
 pub const PAY_AGAIN: Duration = Duration::from_secs(1);
-/// Period in which a worker asks which conversation changes its buckets owe. The cluster adds some when temporary channels expire.
+/// Interval at which a worker asks the cluster for pending conversation changes of its buckets. The cluster adds some when temporary channels expire.
 pub const LOOK_EVERY: Duration = Duration::from_secs(3600);
 /// Pause after the start of a worker before it looks for missing conversations, because a start has more urgent work.
 pub const REBUILD_AFTER: Duration = Duration::from_secs(2);
@@ -30,17 +30,17 @@ pub const REBUILD_AFTER: Duration = Duration::from_secs(2);
 pub const REBUILD_AGAIN: Duration = Duration::from_secs(5);
 /// Channels in one request of the search for missing conversations.
 pub const REBUILD_PAGE: u32 = 1000;
-/// Time for each conversation that the search creates: at most 5,000 a second.
+/// Minimum time per conversation that the search creates. This limits the search to 5,000 conversations a second.
 pub const REBUILD_ROW: Duration = Duration::from_micros(200);
-/// Time limit of an api call for telling every channel worker that rules of a person have changed.
+/// Maximum time that an api call waits until every channel worker is notified that rules of a person have changed.
 pub const RULES_WAIT: Duration = Duration::from_secs(2);
 
-/// Versions that [`crate::row_versions`] keeps: `hash(uid) & (ROW_VERSIONS - 1)`.
+/// Number of version counters in [`crate::row_versions`]. A uid uses the counter `hash(uid) & (ROW_VERSIONS - 1)`.
 pub const ROW_VERSIONS: usize = 4096;
 const _: () = assert!(ROW_VERSIONS.is_power_of_two(), "versions are chosen by a mask");
 /// Senders whose facts are cached per channel. Above it, their cached facts are dropped.
 pub const SENDERS_PER_CHANNEL_MAX: usize = 4096;
-/// In a channel with more members than this, the notice of an edit does not name the message.
+/// In a channel with more members than this, the notice of an edit leaves out the message id.
 pub const EDIT_NAMED_MEMBERS_MAX: usize = 1_000;
 /// Messages of one channel about which hooks are asked at the same time.
 pub const QUESTIONS_MAX: usize = 64;
@@ -48,15 +48,15 @@ pub const QUESTIONS_MAX: usize = 64;
 pub const HOOK_GRACE_MS: u64 = 1_000;
 /// Time limit for an answer of the plugin host. After it, the message is refused. Unit: ms.
 pub const PLUGINS_ANSWER_MS: u64 = 3_000;
-/// Time that a move of buckets waits for hooks and for rows of the backend. A move is cancelled after 2 s, and a hook with the usual timeout
-/// has answered by then. Unit: ms.
+/// Time that a move of buckets waits for hooks and for rows of the backend. It is shorter than the 2 s after which a move is cancelled, and longer
+/// than the default timeout of a hook. Unit: ms.
 pub const MOVE_WAITS_MS: u64 = 1_200;
 /// Shortest time for an answer during a move, even if the question was asked late because the hook before it did not answer. Unit: ms.
 pub const MOVE_ANSWER_MS: u64 = 300;
 /// Time that a new worker waits for the plugin host. The host reports as soon as it has reached the worker: after some ms, later on a busy
 /// machine. A host of the first release never reports. Unit: ms.
 pub const PLUGIN_HOST_WAIT_MS: u64 = 2_000;
-/// Number of messages at the front of a channel that are searched for one from a backend, which may overtake messages that wait for a hook.
+/// A message from a backend may overtake messages that wait for a hook, if it is among this many messages at the front of the channel's queue.
 pub const PASSING_MAX: usize = 1_024;
 /// Time after which stored rows of the backend are requested again. Source: `docs/protocol/webhooks.md` §6. Unit: ms.
 pub const PULL_AGAIN_MS: u64 = 600_000;
@@ -80,8 +80,8 @@ pub const APPEND_RETRY_MAX_MS: u64 = 500;
 pub const APPEND_ATTEMPT: Duration = Duration::from_secs(3);
 /// Time that the answer to a first message between two users waits for their conversations. After it, the conversations follow later.
 pub const CONVERSATIONS_ATTEMPT: Duration = Duration::from_secs(1);
-/// Requests in flight that create conversations for first messages. With a rush of new channels, more requests would slow each other down until
-/// all time out and are repeated.
+/// Requests in flight that create conversations for first messages. When many channels are new at once, more requests would slow each other down
+/// until all time out and are repeated.
 pub const CONVERSATIONS_IN_FLIGHT: usize = 4;
 /// Channels in one request that creates conversations for first messages.
 pub const CONVERSATIONS_OF_CHANNELS: usize = 256;
@@ -99,25 +99,26 @@ pub const UNDISTRIBUTED_BYTES_MAX: usize = 64 << 20;
 pub const JOURNAL_ENTRIES: u32 = 256;
 /// Journals read at the same time while buckets are opened.
 pub const JOURNALS_AT_ONCE: usize = 16;
-/// Period in which cursors are saved. After a crash, everything that was delivered since the last save is delivered again. With one second, that
-/// kept clients busy for longer than the crash itself.
+/// Interval at which cursors are saved. After a crash, everything that was delivered since the last save is delivered again. With an interval of one
+/// second, these duplicates kept clients busy for longer than the outage lasted.
 pub const CURSOR_SAVE: Duration = Duration::from_millis(250);
-/// Journal entries by which the cursor of an idle bucket may lag behind its group. Then it is moved up, so that the journal can be trimmed.
+/// Journal entries by which the cursor of an idle bucket may lag behind its group. Beyond this, the cursor is advanced, so that the journal can be
+/// trimmed.
 pub const CURSOR_LAG_MAX: u64 = 1000;
-/// Period in which the list of system accounts is read again.
+/// Interval at which the list of system accounts is read again.
 pub const SYSTEM_UIDS_REFRESH: Duration = Duration::from_secs(10);
 
 /// Streams in memory. Above it, the least recently used ones are dropped if they are saved. If none can be dropped, new streams are refused.
 pub const STREAMS_MAX: usize = 50_000;
 /// Bytes of stream texts in memory. Above it, the less recently used half of the streams is dropped, except unsaved ones. Unit: bytes.
 pub const STREAM_TEXTS_BYTES_MAX: usize = 256 << 20;
-/// Time without events after which a stream leaves memory. It stays open.
+/// Time without events after which a stream is dropped from memory. The stream itself stays open.
 pub const STREAM_IDLE: Duration = Duration::from_secs(600);
-/// Time without events after which an ended stream leaves memory. Readers still ask for it until then.
+/// Time without events after which an ended stream leaves memory. Clients often read a stream shortly after its end.
 pub const STREAM_OVER: Duration = Duration::from_secs(10);
 /// Api processes whose last event a stream remembers. Events of earlier processes are not repeated any more.
 pub const STREAM_SENDERS: usize = 8;
-/// Period in which changed streams are saved.
+/// Interval at which changed streams are saved.
 pub const STREAM_SAVE: Duration = Duration::from_secs(1);
 /// Number of events after which changed streams are saved before the period ends.
 pub const STREAM_SAVE_EVENTS: usize = 4096;
@@ -136,31 +137,32 @@ pub const STREAM_ENDINGS_IN_FLIGHT: usize = 32;
 pub const RECENT_IDS: usize = 32;
 /// Commands remembered per connection, to match RECVACKs with them.
 pub const COMMANDS_KEPT: usize = 32;
-/// Time for which confirmed commands are gathered before they are written. Unit: ms.
+/// Time for which confirmations of commands are batched before they are written. Unit: ms.
 pub const CONFIRMED_AFTER_MS: u64 = 1_000;
-/// Confirmed positions that are gathered, one for each user and command log. Above it, a confirmation is not noted, and the user gets the
+/// Maximum number of confirmed positions in a batch, one for each user and command log. Above it, a confirmation is not noted, and the user gets the
 /// command again.
 pub const CONFIRMED_MAX: usize = 65_536;
-/// Bytes of RECVs that are encoded in one turn. After them, other tasks of the process can run, such as answers to health checks. Unit: bytes.
+/// After encoding this many bytes of RECVs, the push pool yields, so that other tasks such as health checks can run. Unit: bytes.
 pub const TURN_BYTES_MAX: u64 = 1 << 18;
-/// Bytes that clients get from one item for a gateway. With more connections, there are several items, so that the gateway can do other work in
-/// between. Unit: bytes.
+/// Maximum output that one item causes in a gateway: the size of the frame times the number of connections. A larger item is split, so that the
+/// gateway can do other work in between. Unit: bytes.
 pub const SHARED_BYTES_MAX: usize = 1 << 18;
-/// Bytes of items that wait for one gateway of this node. Above it, a push worker sends it no more messages. Each item can be for a thousand
-/// clients, and must reach them long before it is sent again or its receivers count as offline. Unit: bytes.
+/// Bytes of items that wait for one gateway of this node. Above it, a push worker sends it no more messages. The limit is low, because each item can
+/// be for a thousand clients. It must reach them long before the resend timeout, and before they count as offline. Unit: bytes.
 pub const GATEWAY_BYTES_MAX: usize = 4 << 20;
-/// Bytes of messages that wait for gateways of other nodes whose links are full, while all other clients continue. Unit: bytes.
+/// Bytes of messages that are buffered for gateways of other nodes whose links are full. Below this limit, delivery to other clients continues. Unit:
+/// bytes.
 pub const LATE_BYTES_MAX: usize = 64 << 20;
 /// Frames per connection that wait for their RECVACK. Above it, a new frame replaces the oldest one.
 pub const RETRY_FRAMES_MAX: usize = 256;
 /// Bytes of the frames per connection that wait for their RECVACK. Unit: bytes.
 pub const RETRY_BYTES_MAX: usize = 512 << 10;
-/// Time for a user to reconnect after the last master connection has ended. After it, the backend is notified of messages without a RECVACK.
-/// Unit: ms.
+/// Time for a user to reconnect after the user's last connection of level master has ended. After it, the backend is notified of messages without a
+/// RECVACK. Unit: ms.
 pub const LEFT_FOR_MS: u64 = 5_000;
 /// Longest period of the search for suspended apps. With a short `webhook.offlineAfter`, the period is a fifth of that time. Unit: ms.
 pub const ASLEEP_SCAN_MS: u64 = 2_000;
-/// Bytes of the messages that are kept for this time. Above it, the backend is notified of them at once. Unit: bytes.
+/// Bytes of messages that are kept while their users may reconnect ([`LEFT_FOR_MS`]). Above it, the backend is notified of them at once. Unit: bytes.
 pub const LEFT_BYTES_MAX: usize = 64 << 20;
 
 /// Time for the api to settle a notice for the backend. After it, the worker stores the notice itself. Unit: ms.
@@ -172,9 +174,9 @@ pub const NOTICE_STORE_MAX: Duration = Duration::from_secs(5);
 
 /// Period of the coarse clock of every pool, for deadlines, retries and expiry. It never delays a message that can be processed.
 pub const TICK: Duration = Duration::from_millis(100);
-/// Longest time that a drain waits for work in progress.
+/// Longest time that a stopping pool waits for work in progress.
 pub const DRAIN_MAX: Duration = Duration::from_secs(8);
-/// Time for senders to read the outcome of their last items. They run on the same node and normally need far less.
+/// Time that a stopping worker gives senders to read the outcome of their last items. They run on the same node and normally need far less.
 pub const OUTCOMES_READ_WITHIN: Duration = Duration::from_millis(500);
 
 const _: () = assert!(APPEND_BYTES_MAX >= PAYLOAD_BYTES_MAX, "a request holds at least one message of the largest size");

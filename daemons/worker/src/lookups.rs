@@ -1,4 +1,4 @@
-//! Batched queries to the cluster. All queries of a drain leave in one request; failed ones are retried.
+//! Batched queries to the cluster. The queries from one round of the event loop are sent in one request. Failed queries are retried.
 
 use slab::Slab;
 use wk_proto::cluster::v1 as pb;
@@ -70,7 +70,7 @@ impl<A> Lookups<A> {
         self.again.push((asked, query));
     }
 
-    /// Queues failed queries for the next request. `renew` updates what identifies each of them.
+    /// Queues failed queries for the next request. `renew` may update the `A` of each query first.
     pub fn ask_again(&mut self, mut renew: impl FnMut(&mut A)) {
         for (mut asked, query) in std::mem::take(&mut self.again) {
             renew(&mut asked);

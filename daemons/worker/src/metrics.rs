@@ -43,13 +43,13 @@ impl UserMetrics {
         Self {
             items: m.counter("wk_worker_user_items_total", "Items received from gateways: logins, SENDs, ends of connections."),
             lookups: m.counter("wk_worker_user_lookups_total", "Requests to the cluster for rows of users."),
-            poisoned: m.counter("wk_worker_user_poisoned_total", "Items refused because two processes died of them. Must stay 0."),
+            poisoned: m.counter("wk_worker_user_poisoned_total", "Items refused because they crashed two processes. Must stay 0."),
             logins: m.counter_vec("wk_worker_user_logins_total", "Logins answered, by result.", "result", &["ok", "refused"]),
-            kicks: m.counter("wk_worker_user_kicks_total", "Connections that were told to end, by another login or a backend."),
+            kicks: m.counter("wk_worker_user_kicks_total", "Connections kicked by another login or by a backend."),
             refused_sends: m.counter("wk_worker_user_refused_sends_total", "SENDs refused before the worker of their channel saw them."),
-            floods: m.counter("wk_worker_user_floods_total", "SENDs refused because their user passed limits.messagesPerSecond."),
+            floods: m.counter("wk_worker_user_floods_total", "SENDs refused because their user exceeded limits.messagesPerSecond."),
             broken: m.counter("wk_worker_user_broken_total", "Items that could not be read. Must stay 0."),
-            unsettled: m.gauge("wk_worker_user_unsettled_items", "Items under way: received, with an outcome that is not safe yet."),
+            unsettled: m.gauge("wk_worker_user_unsettled_items", "Items that were received and whose outcome is not durable yet."),
             waiting: m.gauge("wk_worker_user_waiting_items", "Items that wait for rows of the cluster or sessions of a gateway."),
             rows: m.gauge("wk_worker_user_rows", "Rows of users in memory."),
             send_packets: m.counter("app_send_packet_count_total", "SENDs of clients, refused ones too."),
@@ -108,27 +108,27 @@ impl ChannelMetrics {
         let results = ["received", "stored", "duplicate", "refused", "late"];
         Self {
             items: m.counter("wk_worker_channel_items_total", "Items received: messages, events of streams, answers."),
-            poisoned: m.counter("wk_worker_channel_poisoned_total", "Items refused because two processes died of them. Must stay 0."),
-            messages: m.counter_vec("wk_worker_channel_messages_total", "Messages by what became of them.", "result", &results),
+            poisoned: m.counter("wk_worker_channel_poisoned_total", "Items refused because they crashed two processes. Must stay 0."),
+            messages: m.counter_vec("wk_worker_channel_messages_total", "Messages, by outcome.", "result", &results),
             appends: m.counter("wk_worker_channel_appends_total", "Requests to the cluster to store messages."),
-            append_retries: m.counter("wk_worker_channel_append_retries_total", "Messages sent to the cluster again: it had not answered."),
+            append_retries: m.counter("wk_worker_channel_append_retries_total", "Batches sent to the cluster again after a failed append."),
             delivers: m.counter("wk_worker_channel_delivers_total", "Messages sent to push workers, each with up to 1,000 receivers."),
             tags: m.counter("wk_worker_channel_tags_total", "Lists of receivers that were made."),
-            queries: m.counter("wk_worker_channel_queries_total", "Rows and lists asked of the cluster."),
+            queries: m.counter("wk_worker_channel_queries_total", "Queries to the cluster for rows and lists."),
             replayed: m.counter("wk_worker_channel_replayed_total", "Messages distributed from the log after a start or a move."),
             questions: m.counter("wk_worker_channel_questions_total", "Messages about which a hook or plugins were asked."),
             unanswered: m
                 .counter("wk_worker_channel_unanswered_questions_total", "Messages about which api or plugin host did not answer in time."),
             broken: m.counter("wk_worker_channel_broken_total", "Items that could not be read. Must stay 0."),
-            unsettled: m.gauge("wk_worker_channel_unsettled_items", "Items under way: received, with an outcome that is not safe yet."),
+            unsettled: m.gauge("wk_worker_channel_unsettled_items", "Items that were received and whose outcome is not durable yet."),
             channels: m.gauge("wk_worker_channel_channels", "Channels in memory."),
             delivering: m.gauge("wk_worker_channel_distributing", "Messages that push workers have and have not delivered yet."),
             undistributed: m.gauge("wk_worker_channel_undistributed_bytes", "Bytes of messages that wait for distribution."),
             streams: m.gauge("wk_worker_channel_streams", "Messages in memory whose text still grows by events."),
-            stream_events: m.counter("wk_worker_channel_stream_events_total", "Events of such streams received."),
+            stream_events: m.counter("wk_worker_channel_stream_events_total", "Events of streams received."),
             stream_saves: m.counter("wk_worker_channel_stream_saves_total", "Requests to the cluster that saved streams."),
             stream_conflicts: m
-                .counter("wk_worker_channel_stream_conflicts_total", "Such requests refused because another owner was faster."),
+                .counter("wk_worker_channel_stream_conflicts_total", "Saves of streams refused: another owner had saved first."),
         }
     }
 
@@ -185,25 +185,25 @@ pub struct PushMetrics {
     recvack_bytes: IntCounter,
 }
 
-/// Size of a RECVACK up to protocol version 5, which the original counts. Unit: bytes.
+/// Size of a RECVACK up to protocol version 5. The metric of the original server counts this size. Unit: bytes.
 const RECVACK_BYTES: u64 = 14;
 
 impl PushMetrics {
     pub fn register(m: &Metrics) -> Self {
         Self {
             items: m.counter("wk_worker_push_items_total", "Items received: messages with their receivers, receipts, sessions."),
-            poisoned: m.counter("wk_worker_push_poisoned_total", "Frames given up because two gateways died of them. Must stay 0."),
+            poisoned: m.counter("wk_worker_push_poisoned_total", "Frames dropped because they crashed two gateways. Must stay 0."),
             delivers: m.counter("wk_worker_push_delivers_total", "Messages received, each with up to 1,000 receivers."),
             resends: m.counter("wk_worker_push_resends_total", "RECVs sent again because no RECVACK came."),
             given_up: m.counter("wk_worker_push_given_up_total", "RECVs given up because no RECVACK ever came."),
             misnamed: m.counter(
                 "wk_worker_push_misnamed_recvacks_total",
-                "RECVACKs that named none of the messages that waited for one: their client changes ids, or confirms twice.",
+                "RECVACKs that matched no unacknowledged message: the client changes ids, or acknowledges twice.",
             ),
             untold: m.counter("wk_worker_push_untold_total", "Messages that the plugins of their receivers did not get."),
             missed: m.counter(
                 "wk_worker_push_missed_total",
-                "Messages without a RECVACK when the last master of a user ended, or its app was suspended.",
+                "Messages without a RECVACK when a user's last master device disconnected or was suspended.",
             ),
             skipped: m.counter_vec("wk_worker_push_skipped_total", "RECVs not sent.", "reason", &["duplicate", "unsendable"]),
             receivers: m.counter_vec(
@@ -213,11 +213,11 @@ impl PushMetrics {
                 &["offline", "online_slave", "online_master"],
             ),
             broken: m.counter("wk_worker_push_broken_total", "Items that could not be read. Must stay 0."),
-            unsettled: m.gauge("wk_worker_push_unsettled_items", "Items under way: received, with an outcome that is not safe yet."),
+            unsettled: m.gauge("wk_worker_push_unsettled_items", "Items that were received and whose outcome is not durable yet."),
             waiting: m.gauge("wk_worker_push_waiting_delivers", "Messages that wait for sessions of a gateway, or for room."),
-            connections: m.gauge("wk_worker_push_connections", "Connections to whose users this worker delivers."),
+            connections: m.gauge("wk_worker_push_connections", "Connections of the users that this worker owns."),
             unacked: m.gauge("wk_worker_push_unacked_frames", "RECVs that wait for a RECVACK."),
-            events: m.counter("wk_worker_push_events_total", "EVENT frames sent: words of streams."),
+            events: m.counter("wk_worker_push_events_total", "EVENT frames sent, such as pieces of streamed text."),
             recv_packets: m.counter("app_recv_packet_count_total", "RECVs sent: messages to clients."),
             recv_bytes: m.counter("app_recv_packet_bytes_total", "Bytes of RECVs sent. Unit: bytes."),
             recvacks: m.counter("app_recvack_packet_count_total", "RECVACKs of clients."),

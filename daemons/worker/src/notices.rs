@@ -1,7 +1,7 @@
-//! Sends notices for the backend to the api of this node.
+//! Sends webhook events (*notices*) to the api of this node, which passes them on to the backend.
 //!
-//! The api settles a notice when the backend has it, or when it is stored. If the api is down or stuck and has not settled a notice after one
-//! second, the worker stores it itself. For an ordered event, later notices are stored behind it until that has succeeded.
+//! The api settles a notice when the backend has it, or when it is stored. If the api is down or stuck and has not settled a notice after one second,
+//! the worker stores it itself. If the event type must stay in order, later notices are stored too, until all earlier ones are stored.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ struct Told {
 struct Storing {
     /// Notices that are not stored yet.
     count: AtomicUsize,
-    /// Time of the newest stored row, until a notice reports it to the api. Unit: ms since 1970.
+    /// Time of the newest stored row. Reset to 0 when a notice has reported it to the api. Unit: ms since 1970.
     newest_ms: AtomicU64,
 }
 
@@ -68,8 +68,8 @@ impl std::fmt::Debug for Notices {
 }
 
 impl Notices {
-    /// Returns the notices of `event` over started links, and the task that stores them for each endpoint that wants them. The task ends when
-    /// the notices are dropped. `done` gets the tokens.
+    /// Returns the sender for notices of `event`, and a task that stores notices in the `spools`, one for each webhook endpoint. The task ends when
+    /// the sender is dropped. `api` must be started already. `done` is called with the tokens of the notices that this task has finished.
     pub fn new(api: LinkSet, event: &str, spools: Vec<Spool>, done: OnDone) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (store, told) = mpsc::channel(NOTICES_STORING_MAX);
         let storing = Arc::new(Storing::default());
@@ -125,12 +125,12 @@ impl Notices {
 
 fn lost(notices: usize, why: &str) {
     if let Some(suppressed) = FAILURES.pass() {
-        tracing::error!(notices, why, suppressed, "neither api nor cluster takes notices: they are lost");
+        tracing::error!(notices, why, suppressed, "webhook events are lost: neither the api nor the cluster accepts them");
     }
 }
 
-/// True for an error that a retry cannot fix, such as a full disk, or a cluster that does not support a spool yet. Later notices do not wait
-/// for it.
+/// True for an error that a retry cannot fix, such as a full disk, or a cluster that does not support a spool yet. The notices are then dropped, so
+/// that later ones do not wait.
 fn is_final(err: &CallError) -> bool {
     !err.retryable()
 }
@@ -186,7 +186,7 @@ mod tests {
     fn only_a_cluster_that_is_away_is_waited_for() {
         let refused = |code: Code| CallError::from(Error { code: code.into(), ..Error::default() });
         assert!(!is_final(&CallError::NotSent) && !is_final(&CallError::UnknownOutcome) && !is_final(&refused(Code::Overloaded)));
-        // A spool is a change that a cluster of an earlier release does not know.
+        // A cluster of an earlier release rejects the command that stores notices.
         assert!(is_final(&refused(Code::Rejected)) && is_final(&refused(Code::DiskFull)));
     }
 }

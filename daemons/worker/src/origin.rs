@@ -1,4 +1,5 @@
-//! Origin of an item: its sender and position in 64 bits, so that it can be the token of the item that answers it.
+//! Origin of an item: its sender and its position on the link. Both fit into 64 bits, so an origin can serve as the token of the outgoing item that
+//! answers it.
 
 use wk_link::Position;
 use wk_link::gateways::Life;
@@ -54,7 +55,7 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// Identifies this sender as the gateway whose sessions it reports.
+    /// Identity of this sender as a gateway process: its place and incarnation.
     pub fn life(&self) -> Life {
         Life { place: self.place, incarnation: self.incarnation }
     }

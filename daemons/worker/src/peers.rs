@@ -1,4 +1,4 @@
-//! Senders that this process has met: their numbers in an [`Origin`], and the links on which their items are settled.
+//! Processes that send items to this worker. Each has a number, which is used in an [`Origin`], and a link on which its items are settled.
 
 use hashbrown::{HashMap, HashSet};
 use wk_link::{BlackBox, Peer};
@@ -15,7 +15,7 @@ pub struct Peers {
     black_box: BlackBox,
     /// Replayed items that are not settled. One of them may have crashed the previous process.
     suspects: HashSet<Origin>,
-    /// The black box names an item as being handled.
+    /// An item is currently recorded in the black box, the file that shows which item was being handled at a crash.
     noted: bool,
 }
 
@@ -52,7 +52,7 @@ impl Peers {
         }
     }
 
-    /// Notes that the pool has drained, so that no unsettled item counts as the cause of the process's end.
+    /// Notes that the pool has drained, so that no unsettled item is suspected of having crashed this process.
     pub fn drained(&self) {
         self.black_box.drained();
     }
@@ -94,7 +94,7 @@ impl Peers {
         }
     }
 
-    /// Settles an item so that it is not replayed after a restart, when this process might decide differently.
+    /// Settles an item in a way that rules out a replay after a restart, because the next process might decide differently.
     pub fn settle_for_good(&mut self, origin: Origin) {
         if let Some(peer) = self.done_with(origin) {
             peer.settle_for_good(origin.position());
@@ -163,10 +163,10 @@ mod tests {
         peers.begin(again, true);
         assert_eq!(note(), died(2));
         peers.begin(Origin::new(sender.id, 3), false);
-        assert_eq!(note(), wk_link::Past::Unknown, "what comes behind it is not blamed on it");
+        assert_eq!(note(), wk_link::Past::Unknown, "the replayed item is not blamed while a later item is handled");
         assert_eq!(note(), wk_link::Past::Unknown);
         peers.resume(again);
-        assert_eq!(note(), died(2), "it goes on after a lookup");
+        assert_eq!(note(), died(2), "the item is noted again when it continues after a lookup");
         peers.rest();
         peers.settle(again);
         peers.resume(again);

@@ -16,7 +16,8 @@ pub enum PluginHost {
 }
 
 impl PluginHost {
-    /// Updates the state from a node table. The worker does not wait for a host that starts later than itself: there were no plugins before.
+    /// Updates the state from a node table. If the host starts later than the worker, the worker does not wait for it, because no plugins were active
+    /// until then.
     pub fn table(&mut self, runs: bool, now: Now) {
         *self = match *self {
             Self::Unknown if runs => Self::Awaited(now.mono_ms.saturating_add(PLUGIN_HOST_WAIT_MS)),

@@ -1,5 +1,5 @@
-//! Event loop shared by all pools. It waits, drains the inbox, lets the pool decide, and acknowledges epochs of the node table. Each pool
-//! implements [`Decisions`].
+//! Event loop shared by all pools. Each round waits for events, takes all of them from the inbox, lets the pool decide, and acknowledges epochs of
+//! the node table. Each pool implements [`Decisions`].
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ pub trait Decisions: Send + 'static {
     fn deliver(&mut self, sender: Sender, item: Delivery, now: Now);
     /// Handles tokens of outgoing items that are settled.
     fn done(&mut self, tokens: &[u64]);
-    /// Handles outgoing items whose receiver will not return.
+    /// Handles outgoing items whose receiver is permanently gone.
     fn lost(&mut self, lost: Vec<Lost>) {
         self.done(&lost.iter().map(|item| item.token).collect::<Vec<_>>());
     }
@@ -61,7 +61,7 @@ pub trait Decisions: Send + 'static {
     fn tick(&mut self, now: Now);
     /// Saves batched state at once, because a sender is lost or this process is about to end.
     fn save_now(&mut self) {}
-    /// Sends what follows from all events of this drain.
+    /// Sends the output of all events that were handled in this round.
     fn flush(&mut self, calls: &Calls<Self::Reply>, now: Now);
     /// True if the last flush stopped early to give other tasks of the process a turn.
     fn goes_on(&self) -> bool {
@@ -71,9 +71,9 @@ pub trait Decisions: Send + 'static {
     fn is_ready(&self) -> bool;
     /// True when the pool has finished all work that `table` requires before buckets move.
     fn has_let_go(&self, table: &Table) -> bool;
-    /// True when no work is left that a drain has to wait for.
+    /// True when no work is left that a graceful stop has to wait for.
     fn is_idle(&self) -> bool;
-    /// Last step of a drain.
+    /// Last step of a graceful stop.
     fn finish(&mut self) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }

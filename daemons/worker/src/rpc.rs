@@ -1,4 +1,5 @@
-//! Control calls to the owner of a key: decode, make one call on the pool, encode.
+//! gRPC services for control calls to the worker that owns a user or channel. Each handler decodes the request, calls the pool, and encodes the
+//! reply.
 
 pub mod changes;
 pub mod channel_admin;
@@ -27,8 +28,8 @@ pub(crate) fn check_owner(table: &TableWatch, me: InstanceName, bucket: Bucket) 
     }
 }
 
-/// Proposes a change, and retries it until it succeeds or until `until`. An attempt with an unknown outcome is repeated unchanged, because every
-/// command is idempotent.
+/// Proposes a change, and retries it until it succeeds or the deadline `until` has passed. An attempt with an unknown outcome is repeated unchanged,
+/// because every command is idempotent.
 pub(crate) async fn propose(cluster: &impl Cluster, commands: Vec<Command>, until: Instant) -> Result<u64, Status> {
     loop {
         match cluster.propose(commands.clone()).await {

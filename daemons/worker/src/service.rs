@@ -88,7 +88,7 @@ pub fn distinct(pools: &[Pool]) -> Vec<Pool> {
     distinct
 }
 
-/// Parts from which every pool of the process is built.
+/// Shared parts that every pool of the process needs.
 #[derive(Debug, Clone)]
 pub struct Base {
     /// Incarnation of this process.
@@ -107,7 +107,7 @@ pub struct Base {
     pub config: Arc<wk_config::Config>,
     /// Send window of each outgoing link.
     pub window: Window,
-    /// Folder of the black boxes; `None`: the cause of a crash is not noted.
+    /// Folder of the black boxes: files that record which item was being handled at a crash. `None`: nothing is recorded.
     pub black_boxes: Option<PathBuf>,
     /// Value of [`fault::ENV`] if fault injection is allowed.
     pub fault: Option<String>,
@@ -160,7 +160,7 @@ impl Base {
     /// Opens the black box of an instance, and reads how the previous process ended.
     fn black_box(&self, me: InstanceName) -> (BlackBox, Past) {
         let opened = self.black_boxes.as_ref().map(|folder| BlackBox::open(&folder.join(me.to_string())));
-        let opened = opened.transpose().inspect_err(|err| tracing::warn!(%err, "no black box: what ends this process must be guessed"));
+        let opened = opened.transpose().inspect_err(|err| tracing::warn!(%err, "no black box: crashes cannot be traced to an item"));
         let (black_box, past) = opened.ok().flatten().unwrap_or_default();
         let killed = self.context.as_ref().is_some_and(|context| context.last_end() == LastEnd::Killed);
         (black_box, past.or_killed(killed))
@@ -183,7 +183,7 @@ impl Base {
         LinkSet::start(config, self.table.clone(), hooks, &self.tasks, self.stop_links.clone())
     }
 
-    /// Creates the notices of an event, if the backend wants it.
+    /// Creates the sender for a webhook event; `None` if no endpoint wants the event.
     fn notices<A: Send + 'static>(&self, me: InstanceName, event: &str, inbox: &Arc<Inbox<A>>) -> Option<Notices> {
         let node = NodeId(self.config.cluster.node_id);
         let endpoints = self.config.webhook.wanted_by(event);
@@ -198,7 +198,8 @@ impl Base {
         })
     }
 
-    /// Creates the notices about users who come and go, if the backend wants them. Also returns the connections that earlier processes reported.
+    /// Creates the sender for notices about users who go online or offline, if the backend wants them. Also returns the connections that earlier
+    /// processes reported.
     fn news(&self, me: InstanceName, inbox: &Arc<Inbox<user::pool::Ask>>) -> (Option<News>, Vec<Seen>) {
         let path = self.config.data_path().join("online").join(me.to_string());
         match self.notices(me, USER_ONLINE_STATUS, inbox) {
@@ -207,18 +208,18 @@ impl Base {
                 (Some(News::new(notices, roll)), past)
             }
             None => {
-                // Remove the file: if a backend wants these notices later, no connection was reported to it yet.
+                // Remove the file of reported connections. It would be out of date if these notices are switched on again later.
                 if let Err(err) = std::fs::remove_file(&path)
                     && err.kind() != std::io::ErrorKind::NotFound
                 {
-                    tracing::warn!(%err, path = %path.display(), "an old file of connections stays");
+                    tracing::warn!(%err, path = %path.display(), "cannot remove the old file of connections");
                 }
                 (None, Vec::new())
             }
         }
     }
 
-    /// Runs a task beside a pool until the pool begins to drain. The next process continues with the rest of the work.
+    /// Runs a background task until the pool begins to drain. The next process continues with the rest of the work.
     fn until_stop(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
         self.tasks.spawn(async move { stop.run_until_cancelled(task).await });
@@ -429,7 +430,7 @@ async fn say_ready(context: &Context, pools: &[Pool], states: Vec<Arc<State>>) {
     let all = async {
         context.activated().await;
         for (pool, state) in pools.iter().zip(&states) {
-            // The state lives as long as its pool. After the end of a pool its readiness does not matter.
+            // An error means that the pool has ended, so its readiness no longer matters.
             if state.ready().wait_for(|r| *r).await.is_ok() {
                 context.component(components(*pool)[1]).serving();
             }

@@ -6,9 +6,9 @@ use tokio::sync::watch;
 
 #[derive(Debug)]
 pub struct State {
-    /// The pool can serve. The pool's module says what that requires.
+    /// The pool can serve. Each pool defines the condition in its `is_ready`.
     ready: watch::Sender<bool>,
-    /// Work in progress that no link counts.
+    /// Messages in progress, as the pool counts them. The links count their unsettled items separately.
     pub unsettled: AtomicU64,
     /// Frames that wait for a RECVACK.
     pub retry_entries: AtomicU64,

@@ -1,13 +1,14 @@
-//! Pool `user`: owns uids. It handles CONNECT, kicks and presence, decrypts SENDs, and keeps the rows of (uid, type 1).
+//! Pool `user`: owns uids. It handles CONNECT, kicks and presence, decrypts SENDs, and caches the rows of users. The cluster stores a user's info as
+//! a channel with the uid as its id and type 1.
 //!
 //! Modules: [`pool`] receives events, [`handle`] decides, [`out`] sends, [`cache`] holds rows and presence. `connect`, [`login`], [`kick`],
-//! [`floods`], [`send`] and [`lookup`] hold one decision each. [`refused`] and [`logouts`] are for operators. [`news`] tells backends which
-//! users came and went; with [`roll`] and [`past`], that also works when this worker and a gateway crash together.
+//! [`floods`], [`send`] and [`lookup`] each make one kind of decision. [`refused`] and [`logouts`] are for operators. [`news`] tells backends which
+//! users went online or offline. With [`roll`] and [`past`], that also works when this worker and a gateway crash together.
 //!
 //! Invariants
 //! - A CONNECT is settled only when presence knows the connection and the gateway has its CONNACK.
 //! - Items of one uid are handled in the order in which they came, also when rows must be fetched first.
-//! - After a crash, the end of each connection that backends know is reported to them before a new connection is accepted.
+//! - After a crash, backends are told which connections have ended before any new connection is accepted.
 //! - Nobody is kicked and no online query is answered before the sessions of every live gateway are known.
 
 pub mod cache;

@@ -1,10 +1,11 @@
-//! Opens buckets that this worker has gained: takes them over, distributes the journal after their cursors again, then processes new messages.
+//! Opens buckets that this worker has gained. It takes them over, distributes the journal entries after their cursors again, and then processes new
+//! messages.
 //!
 //! Why no acknowledged message is lost or overtaken:
 //! - The cursor of a bucket is stored before its first append. So a bucket without a cursor never had an append, and can start at the group's
 //!   applied index.
-//! - The takeover stores the cursors through the group's log, behind everything that an earlier owner has sent. The cluster refuses earlier
-//!   owners after that. So the journal up to the applied index of the takeover has all their messages, and appends of this worker come later.
+//! - The takeover writes the cursors to the group's raft log, after everything that an earlier owner has sent. From then on, the cluster refuses
+//!   earlier owners. So all their messages are in the journal at or before the index of the takeover, and the appends of this worker come after it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,14 +68,14 @@ impl Activation {
             if buckets.is_empty() {
                 return;
             }
-            // An earlier owner may have used this epoch. Then a later one is needed.
+            // An earlier owner may have used this epoch. In that case, use the newer epoch of the node table.
             let owner = pb::Owner { epoch: self.owner.epoch.max(table.owner_epoch()), ..self.owner };
             match self.once(&buckets, owner).await {
                 Ok(()) | Err(ActivateError::Ended) => return,
                 Err(ActivateError::Call(err)) if err.code() == Code::Fenced => {
                     tracing::error!(
                         ?owner,
-                        "the cluster has seen a newer owner of the buckets than the node table names: they stay closed"
+                        "the buckets stay closed: the cluster knows a newer owner than the one in the node table"
                     );
                 }
                 Err(err) => tracing::warn!(%err, source = ?std::error::Error::source(&err), "buckets cannot be opened yet"),
@@ -134,8 +135,8 @@ fn cursor(bucket: u16, groups: u32, index: u64) -> pb::Cursor {
     pb::Cursor { consumer: CONSUMER.to_owned(), group: bucket % groups, bucket, index, remove: false }
 }
 
-/// Passes the journal of one group to the pool, page by page, as fast as the pool can distribute it. `starts` has the buckets, each with the
-/// index after which it continues; quiet buckets lie far behind.
+/// Passes the journal of one group to the pool, page by page, as fast as the pool can distribute it. `starts` has each bucket with the index after
+/// which its distribution continues. For an idle bucket, this index can be far behind.
 async fn read_group(
     cluster: &ClusterData,
     inbox: &Inbox<Ask>,

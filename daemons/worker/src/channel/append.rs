@@ -1,6 +1,6 @@
-//! Appends messages to the log: batches of channels, replies, and retries of appends with an unknown outcome.
+//! Appends messages to the log: builds the batches, handles the replies, and retries appends whose outcome is unknown.
 //!
-//! No timer delays a batch. Waiting messages leave as soon as fewer than [`APPENDS_IN_FLIGHT`] requests are in flight; those that come meanwhile
+//! No timer delays a batch. Waiting messages are sent as soon as fewer than [`APPENDS_IN_FLIGHT`] requests are in flight; those that come meanwhile
 //! form the next request.
 
 use std::collections::VecDeque;
@@ -27,7 +27,7 @@ pub struct Appends {
     ready: VecDeque<usize>,
     /// Channels of each request in flight.
     requests: Slab<Vec<usize>>,
-    /// Channels whose append will be retried, with the time. Unit: monotonic ms.
+    /// Time of each planned retry, and its channel. Unit: monotonic ms.
     delayed: Vec<(u64, usize)>,
 }
 
@@ -119,7 +119,7 @@ impl Channels {
     pub fn appended(&mut self, request: usize, reply: Result<pb::AppendReply, Code>, now: Now, out: &mut impl Out) {
         let Some(chans) = self.appends.requests.try_remove(request) else { return };
         let mut results = match reply {
-            // A reply with another number of channels is a bug of the cluster: its results cannot be assigned.
+            // A reply with the wrong number of channels is a bug in the cluster. Its results cannot be matched to the channels.
             Ok(reply) if reply.channels.len() == chans.len() => reply.channels.into_iter().map(Ok).collect(),
             Ok(_) => vec![Err(Code::UnknownOutcome); chans.len()],
             Err(code) => vec![Err(code); chans.len()],
@@ -176,7 +176,7 @@ impl Channels {
                 if id != incoming.message_id || !retried {
                     continue;
                 }
-                // The journal entry of the earlier attempt lies somewhere above the floor, so the cursor waits at the floor.
+                // The journal entry of the earlier attempt has an unknown index above `floor`, so the cursor must not pass `floor` yet.
                 open_before += 1;
                 self.enqueue(index, incoming, seq, appended.timestamp, floor + 1);
                 continue;
@@ -245,8 +245,8 @@ impl Channels {
         }
     }
 
-    /// Answers clients that have waited too long, with reason 15. Returns true when the append was cancelled, because nothing of it was stored. Its
-    /// messages are then in the queue again.
+    /// Answers clients that have waited too long, with reason 15. Returns true if the append was cancelled, which is possible only if none of its
+    /// messages was stored. Its messages are then in the queue again.
     fn give_up_late(&mut self, index: usize, now: Now, out: &mut impl Out) -> bool {
         let Some(chan) = self.chans.get_mut(index) else { return false };
         let Some(append) = &mut chan.append else { return false };

@@ -1,4 +1,4 @@
-//! State of all buckets: whether their messages are processed, and how far they are distributed.
+//! State of all buckets: whether this worker processes their messages, and how far these messages are distributed.
 
 use wk_proto::cluster::v1 as pb;
 use wk_types::{BUCKETS, Bucket};
@@ -13,7 +13,7 @@ struct State {
     owned: bool,
     /// Its cursor is stored and its journal was read, so its messages are processed. INVARIANT: only an owned bucket is open.
     open: bool,
-    /// Number of the activation that may open it.
+    /// Number of the activation (an attempt to take buckets over) that may open this bucket.
     activation: u64,
     tracker: Tracker,
 }
@@ -79,7 +79,8 @@ impl Buckets {
         gained
     }
 
-    /// Begins to take over these buckets. They stay closed until [`Buckets::open`] gets the returned number.
+    /// Begins to take over these buckets. Returns the number of this activation. The buckets stay closed until [`Buckets::open`] is called with this
+    /// number.
     pub fn activate(&mut self, buckets: &[u16]) -> u64 {
         self.activations += 1;
         for bucket in buckets.iter().filter_map(|bucket| Bucket::from_index(*bucket)) {
@@ -126,8 +127,8 @@ impl Buckets {
         }
     }
 
-    /// Returns cursors to save now. Call [`Buckets::cursors_saved`] when they are stored. `all`: also move up the cursors of idle buckets that
-    /// are less than [`CURSOR_LAG_MAX`] behind their group.
+    /// Returns cursors to save now. Call [`Buckets::cursors_saved`] when they are stored. The cursor of an idle bucket is advanced to the latest
+    /// index of its group if it lags by more than [`CURSOR_LAG_MAX`], or if `all` is true.
     pub fn unsaved_cursors(&mut self, all: bool) -> Vec<pb::Cursor> {
         if self.groups == 0 {
             return Vec::new();

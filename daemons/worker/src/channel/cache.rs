@@ -1,4 +1,4 @@
-//! One channel in memory: its messages and cached facts.
+//! One channel in memory: its messages, and the cached *facts* (bans, lists of members) that permission checks need.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use super::tag::Tag;
 use crate::lookups::Stored;
 use crate::origin::{Now, Origin};
 
-/// Receivers that a message names.
+/// Explicit list of receivers of a message.
 pub type Uids = Box<[Box<str>]>;
 
 /// Message that a channel has received.
@@ -38,7 +38,7 @@ pub struct Incoming {
     pub replay: bool,
     /// Whether the message is already stored. Only queried for replays, and for messages that hooks see.
     pub stored: Stored,
-    /// Facts for the verdict cannot be read, so the message is refused.
+    /// The data for the permission check cannot be read, so the message is refused.
     pub failed: bool,
     /// The client was answered already, because the deadline passed while the outcome was unknown.
     pub answered: bool,
@@ -134,7 +134,7 @@ pub struct Append {
     pub unknown: bool,
     /// A request with this append is in flight.
     pub sent: bool,
-    /// Floor from [`super::cursor::Tracker::begin`], where the cursor waits.
+    /// Journal index from [`super::cursor::Tracker::begin`]. The cursor does not pass it until this append has ended.
     pub floor: u64,
 }
 
@@ -161,7 +161,7 @@ pub struct Distributing {
     pub life: u32,
     /// Answer to an unstored message, sent once the push workers have the message.
     pub answer: Option<Answer>,
-    /// The message already has a newer text than the one that was sent, so its stream has ended.
+    /// The message was edited after it was stored. If it is the message of a stream, that stream has ended.
     pub edited: bool,
     /// Item that is settled when the push workers have settled the message.
     pub settles: Option<Origin>,
@@ -195,7 +195,7 @@ pub struct Answer {
     pub message_id: MessageId,
 }
 
-/// Users who joined (true) or left (false), with the last change of each.
+/// Last change of membership of each user: true if the user joined, false if the user left.
 pub type Since = HashMap<Box<str>, bool>;
 
 /// Receivers of a channel.
@@ -230,7 +230,7 @@ pub struct ChannelFacts {
     pub info: Option<Info>,
     /// End of a temporary ban; 0: the ban has no end. Unit: ms since 1970.
     pub ban_until_ms: i64,
-    /// Person channels: version of the channel id when `info` was queried.
+    /// Only for person channels: the row version for the channel id at the time when `info` was queried.
     pub info_version: u32,
     /// The allow list has entries.
     pub allow_any: Option<bool>,
@@ -238,7 +238,7 @@ pub struct ChannelFacts {
     pub asked: Needs,
     /// Facts by sender.
     pub senders: HashMap<Box<str>, SenderFacts>,
-    /// Raised with each change of the channel's rows. Answers to older queries are ignored.
+    /// Incremented with each change of the channel's rows. Answers to older queries are ignored.
     pub epoch: u32,
 }
 
@@ -267,7 +267,7 @@ pub struct Chan {
     pub distributing: VecDeque<Distributing>,
     /// Cached facts.
     pub facts: ChannelFacts,
-    /// Conversations of the users that the channel id names.
+    /// Conversations of the users whose uids are part of the channel id.
     pub named: Named,
     /// State of the rows that the backend provides.
     pub rows: Rows,
@@ -331,7 +331,7 @@ impl Chan {
         self.tag_uses = 0;
     }
 
-    /// Drops all cached facts and receivers, because rows or lists have changed.
+    /// Drops all cached facts and receivers. Called when the channel's rows or lists have changed.
     pub fn forget(&mut self) {
         self.forget_facts();
         self.forget_receivers();

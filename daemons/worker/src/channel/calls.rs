@@ -24,7 +24,7 @@ use crate::limits::{APPEND_ATTEMPT, CONVERSATIONS_ATTEMPT};
 pub enum Call {
     /// Number of a lookup, and its queries.
     Lookup(usize, Vec<pb::Query>),
-    /// Place and epoch of a channel, and its list of members.
+    /// Index and epoch of a channel, and the key of its member list.
     Members(usize, u32, pb::ListKey),
     /// Read of the list of system accounts.
     SystemUids,
@@ -36,9 +36,9 @@ pub enum Call {
     Activate(u64, Vec<u16>),
     /// Cursors to save.
     Save(Vec<pb::Cursor>),
-    /// Streams to read, each with its place in memory.
+    /// Streams to read, each with its index in memory.
     LoadStreams(Vec<(usize, pb::EventsOf)>),
-    /// Place of a stream in memory, and the text for its message.
+    /// Index of a stream in memory, and the text for its message.
     CompleteMessage(usize, Ending),
     /// Number of a request, and commands that save streams.
     SaveStreams(usize, Vec<pb::Command>),
@@ -49,7 +49,7 @@ pub enum Call {
 pub enum Reply {
     /// Number and answers; `None`: the whole lookup failed.
     Lookup(usize, Option<Vec<pb::Answer>>),
-    /// Place and epoch of a channel, and its members; `None`: they cannot be read.
+    /// Index and epoch of a channel, and its members; `None`: they cannot be read.
     Members(usize, u32, Option<Vec<String>>),
     /// System accounts; `None`: they cannot be read.
     SystemUids(Option<Vec<String>>),
@@ -59,9 +59,9 @@ pub enum Reply {
     Conversations(usize, bool),
     /// The cursors, and whether they are saved.
     Saved(Vec<pb::Cursor>, bool),
-    /// Places of streams, and their stored state; `None`: it cannot be read.
+    /// Indexes of streams, and their stored state; `None`: it cannot be read.
     Streams(Vec<usize>, Option<Vec<Stored>>),
-    /// Place of a stream, and the result of [`complete`](complete::complete).
+    /// Index of a stream, and the result of [`complete`](complete::complete).
     MessageCompleted(usize, Result<Option<Grown>, Code>),
     /// Number of the request, and the error if the streams are not saved.
     StreamsSaved(usize, Result<(), Code>),
@@ -89,7 +89,7 @@ impl Caller {
         match call {
             Call::Lookup(load, queries) => Box::pin(async move {
                 let answers = cluster.lookup(queries).await;
-                Reply::Lookup(load, answers.inspect_err(|err| tracing::debug!(%err, "lookup failed, it is made again")).ok())
+                Reply::Lookup(load, answers.inspect_err(|err| tracing::debug!(%err, "lookup failed and will be retried")).ok())
             }),
             Call::Members(chan, epoch, list) => Box::pin(async move { Reply::Members(chan, epoch, known(members(&cluster, list).await)) }),
             Call::SystemUids => Box::pin(async move {
@@ -108,7 +108,7 @@ impl Caller {
             Call::Conversations(request, changes) => Box::pin(async move {
                 let made = timeout(CONVERSATIONS_ATTEMPT, make_all(&cluster, changes)).await.unwrap_or(Err(CallError::UnknownOutcome));
                 if let Err(err) = &made {
-                    tracing::debug!(%err, "conversations are not made");
+                    tracing::debug!(%err, "conversations could not be created");
                 }
                 Reply::Conversations(request, made.is_ok())
             }),
@@ -145,7 +145,7 @@ impl Caller {
     }
 }
 
-/// Makes independent changes, except those that the cluster refuses for good.
+/// Proposes changes that do not depend on each other. Skips those that the cluster refuses permanently.
 async fn make_all(cluster: &ClusterData, changes: Vec<pb::Command>) -> Result<(), CallError> {
     let mut parts = vec![changes];
     while let Some(mut part) = parts.pop() {
@@ -167,7 +167,7 @@ fn is_refused(err: &CallError) -> bool {
     matches!(err.code(), Code::Rejected | Code::TooLarge)
 }
 
-/// Members of a channel; `None` if they cannot be read now. A channel whose id the cluster refuses can have no list, and so no members.
+/// Members of a channel; `None` if they cannot be read now. If the cluster refuses the channel id as invalid, the channel has no members.
 fn known(members: Result<Vec<String>, CallError>) -> Option<Vec<String>> {
     match members {
         Err(err) if is_refused(&err) => Some(Vec::new()),
@@ -175,7 +175,7 @@ fn known(members: Result<Vec<String>, CallError>) -> Option<Vec<String>> {
     }
 }
 
-/// Error code of a failed append. An unreadable reply does not say whether the messages are stored.
+/// Error code of a failed append. An unreadable reply counts as an unknown outcome: the messages may be stored.
 fn code(err: &CallError) -> Code {
     match err {
         CallError::Mismatch => Code::UnknownOutcome,

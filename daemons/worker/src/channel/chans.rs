@@ -1,4 +1,4 @@
-//! All channels in memory. They are found by key or place, marked when they change, and dropped when unused.
+//! All channels in memory. They are found by key or by index (`place`), marked when they change, and dropped when unused.
 
 use hashbrown::{Equivalent, HashMap};
 use slab::Slab;
@@ -32,18 +32,18 @@ pub struct Chans {
     places: HashMap<ChannelKey, usize>,
     /// Channels that the next flush processes.
     dirty: Vec<usize>,
-    /// Channels with messages, and some that had messages until recently. Each has [`Chan::busy`] set.
+    /// Channels that have messages, or had messages until recently. Each has [`Chan::busy`] set.
     busy: Vec<usize>,
     swept_ms: u64,
 }
 
 impl Chans {
-    /// Place of a channel, if it is in memory.
+    /// Index of a channel, if it is in memory.
     pub(super) fn find(&self, id: &str, kind: ChannelType) -> Option<usize> {
         self.places.get(&KeyRef { id, kind }).copied()
     }
 
-    /// Returns the place of a channel. Creates the channel if it is new.
+    /// Returns the index of a channel. Creates the channel if it is new.
     pub(super) fn place(&mut self, id: &str, kind: ChannelType, now_ms: u64) -> usize {
         if let Some(index) = self.find(id, kind) {
             if let Some(chan) = self.all.get_mut(index) {
@@ -78,7 +78,7 @@ impl Chans {
         self.busy.iter().filter_map(|index| self.all.get(*index)).map(Chan::messages).sum()
     }
 
-    /// Returns the channel at a place, and marks it as changed. The next flush processes it.
+    /// Returns the channel at an index, and marks it as changed. The next flush processes it.
     pub(super) fn touch(&mut self, index: usize) -> Option<&mut Chan> {
         let chan = self.all.get_mut(index)?;
         if !std::mem::replace(&mut chan.busy, true) {
@@ -98,15 +98,15 @@ impl Chans {
         }
     }
 
-    /// Takes the places of changed channels; `None` if there are none. Each keeps its mark until it is processed.
+    /// Takes the indexes of changed channels; `None` if there are none. Each keeps its mark until it is processed.
     pub(super) fn take_dirty(&mut self) -> Option<Vec<usize>> {
         (!self.dirty.is_empty()).then(|| std::mem::take(&mut self.dirty))
     }
 
-    /// Drops channels and receiver tags that were unused for long. Above the bounds, a short time without use is enough.
+    /// Drops channels and cached lists of receivers that were unused for a long time. If there are too many, they are dropped after a short time.
     pub(super) fn sweep(&mut self, rules: &Rules, now: Now) {
         let all = &mut self.all;
-        // Do this before a channel leaves memory and its place is reused.
+        // Do this before a channel leaves memory and its index is reused.
         self.busy.retain(|index| {
             all.get_mut(*index).is_some_and(|chan| {
                 chan.busy = chan.has_messages();
@@ -166,7 +166,7 @@ mod tests {
         chans.get_mut(places[9]).unwrap().distributing.clear();
         chans.sweep(&rules, Now { mono_ms: SWEEP_MS, unix_ms: 0 });
         assert_eq!((chans.messages(), chans.busy.len(), chans.iter().len()), (2, 1, 1));
-        // A new channel at the place of a forgotten one counts once.
+        // A new channel that reuses the index of a dropped channel is counted once.
         let again = chans.place("new", ChannelType::GROUP, 0);
         chans.touch(again).unwrap().distributing.push_back(Distributing::new(Bytes::new()));
         assert_eq!((chans.messages(), chans.busy.len()), (3, 2));

@@ -1,21 +1,21 @@
-//! Dispatch cursor of one bucket: how far its messages are distributed in the journal of its group.
+//! Dispatch cursor of one bucket: the journal index up to which the messages of the bucket are distributed.
 
 use std::collections::BTreeMap;
 
 /// Dispatch cursor of a bucket. Everything up to [`Tracker::cursor`] is distributed and settled.
 ///
-/// An append in flight may get any index above the highest one that was seen when it was sent. The cursor waits at that *floor* until the index
-/// is known. INVARIANT: the cursor never decreases within one life.
+/// The *floor* of an append is the highest index that was known when the append was sent. The append may get any index above its floor, so the cursor
+/// waits at the floor until the reply arrives. INVARIANT: the cursor never decreases within one life.
 ///
 /// When a bucket is taken over again, after a fence or a failed attempt, a new *life* of the cursor begins. The journal is then read again from
 /// the stored cursor, so messages that were in flight are delivered twice. The new life ignores settlements of the first copies.
 #[derive(Debug, Default, Clone)]
 pub struct Tracker {
-    /// Highest index seen of this bucket.
+    /// Highest known journal index of this bucket.
     seen: u64,
-    /// Index → messages that are not settled.
+    /// Number of unsettled messages, by journal index.
     open: BTreeMap<u64, u32>,
-    /// Floor → appends in flight that were sent when this was the highest index.
+    /// Number of appends in flight, by floor.
     floors: BTreeMap<u64, u32>,
     /// Cursor that the cluster has stored.
     saved: u64,
@@ -82,7 +82,8 @@ impl Tracker {
         self.open.is_empty() && self.floors.is_empty()
     }
 
-    /// Moves an idle bucket up to `index`, which its group has reached. The bucket has no unsettled entry up to there.
+    /// Advances the cursor of an idle bucket to `index`, the latest index of its group. This is safe, because an idle bucket has no unsettled
+    /// entries.
     pub fn catch_up(&mut self, index: u64) {
         if self.is_idle() {
             self.seen = self.seen.max(index);
@@ -147,7 +148,7 @@ mod tests {
         t.opened(7, 1);
         t.end(fast);
         t.closed(7, 1);
-        // The slow one may have got 6.
+        // The slow append may have got index 6.
         assert_eq!(t.cursor(), 5);
         t.catch_up(100);
         assert_eq!(t.cursor(), 5);

@@ -1,4 +1,5 @@
-//! Distributes messages in order, with one queue per channel. Each push worker gets a message in Delivers of up to a thousand receivers.
+//! Distributes messages in order, with one queue per channel. A message is sent to the push workers in Deliver items, each with up to a thousand
+//! receivers.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -31,15 +32,15 @@ struct Delivers {
     life: u32,
     /// Delivers that are not settled, plus one while they are being sent.
     open: u32,
-    /// Delivers among them whose push worker will not return. They wait until their receivers have an owner again.
+    /// Number of open Delivers whose push worker is permanently gone. They wait until their receivers have an owner again.
     back: u32,
     /// Answer to an unstored message, sent when all Delivers are settled.
     answer: Option<(Answer, ConnId)>,
-    /// Item that is settled then.
+    /// Item to settle when all Delivers are settled.
     settles: Option<Origin>,
 }
 
-/// Top bit of a token, set for every Deliver. Tokens without it are origins.
+/// Top bit of a token, set for every Deliver. A token without this bit encodes an [`Origin`].
 const DELIVERS: u64 = 1 << 63;
 
 /// State of the distribution to push workers.
@@ -52,7 +53,7 @@ pub struct Distribution {
     blocked: VecDeque<usize>,
     /// Messages with Delivers in flight.
     delivering: Slab<Delivers>,
-    /// Delivers whose push worker will not return, in order.
+    /// Delivers that were returned because their push worker is permanently gone, in order.
     back: Vec<Lost>,
     /// Push workers that own receivers but have no process.
     missing: BTreeSet<Place>,
@@ -83,8 +84,8 @@ impl Distribution {
         Sizes { channels, delivering: self.delivering.len(), undistributed_bytes: self.undistributed_bytes }
     }
 
-    /// True when receivers cannot move yet. `owed`: Delivers that no push worker has settled. Returned Delivers do not count, because they wait
-    /// for the move itself.
+    /// True while Delivers in flight block a move of receivers to other push workers. `owed` is the number of Delivers that no push worker has
+    /// settled. Returned Delivers do not count, because they wait for the move itself.
     pub(super) fn keeps_receivers(&self, owed: usize) -> bool {
         self.receivers_move && (owed > 0 || self.delivering.iter().any(|(_, delivers)| delivers.open > delivers.back))
     }
@@ -141,7 +142,7 @@ impl Channels {
         for ((row, sender_conn), named) in rows.into_iter().zip(senders).zip(names) {
             let (message, named) = (encode_message(&row.message), named.into());
             let (seq, timestamp_s) = (row.message_seq, row.timestamp_s);
-            // It was delivered before the backup, so it gets no receivers. The conversations that it creates may be missing.
+            // A message that was delivered before the backup gets no receivers. It is still queued, because its conversations may be missing.
             let receivers = entry.delivered.then(Box::default);
             let distributing =
                 Distributing { seq, timestamp_s, sender_conn, named, receivers, index: entry.index, life, ..Distributing::new(message) };
@@ -244,12 +245,12 @@ impl Channels {
         }
     }
 
-    /// Place of the message whose Deliver has this token; `None` for other tokens.
+    /// Index in `delivering` of the message whose Deliver has this token; `None` for other tokens.
     pub fn delivers_of(token: u64) -> Option<usize> {
         (token & DELIVERS != 0).then(|| usize::try_from(token & !DELIVERS).ok()).flatten()
     }
 
-    /// Keeps a Deliver whose push worker, perhaps with its node, will not return. Its receivers get it from their next owners.
+    /// Keeps a Deliver whose push worker or node is permanently gone. The Deliver is sent again to the next owners of its receivers.
     pub fn deliver_back(&mut self, lost: Lost) {
         if let Some(delivers) = Self::delivers_of(lost.token).and_then(|index| self.distribution.delivering.get_mut(index)) {
             delivers.back += 1;
@@ -257,8 +258,8 @@ impl Channels {
         }
     }
 
-    /// Sends returned Delivers again, before anything newer, as soon as all their receivers have an owner. If a move was cancelled, that can be
-    /// the former owner.
+    /// Sends returned Delivers again, before anything newer, as soon as all their receivers have an owner. After a cancelled move, this owner can be
+    /// the same slot as before.
     fn deliver_again(&mut self, out: &mut impl Out) {
         let Distribution { missing, receivers_move, back, .. } = &self.distribution;
         if back.is_empty() || *receivers_move || back.iter().any(|lost| missing.contains(&lost.from)) {
@@ -302,7 +303,7 @@ impl Channels {
         }
     }
 
-    /// Continues with paused channels while distribution is possible.
+    /// Resumes paused channels, until none is left or distribution has to pause again.
     pub fn unblock_all(&mut self, now: Now, out: &mut impl Out) {
         self.deliver_again(out);
         while !self.distribution.stands_still(out) {
@@ -330,8 +331,8 @@ fn send_event(bucket: Bucket, body: &[u8], tag: &Tag, out: &mut impl Out) {
 /// Sends the notice of an edited message to the push workers, like an event.
 fn send_edited(bucket: Bucket, body: &[u8], tag: &Tag, out: &mut impl Out) {
     let Ok(edited) = item::EditNotice::decode(body) else { return };
-    // Clients that show this message in their list of conversations read the list again. In a large channel, that would be thousands of reads at
-    // once, so the notice does not name the message there.
+    // Clients that show this message in their list of conversations read the list again. In a large channel, this would cause thousands of reads at
+    // once, so the notice leaves out the message id.
     let message_id = if tag.uids > EDIT_NAMED_MEMBERS_MAX { 0 } else { edited.message_id };
     for part in &tag.parts {
         out.edited(part.to, bucket, &item::EditNotice { message_id, receivers: Receivers::new(part.count, &part.bytes), ..edited });
@@ -352,7 +353,7 @@ fn known(chan: &mut Chan, owners: &Owners) -> Option<Arc<Tag>> {
     Some(Arc::clone(tag))
 }
 
-/// Receivers of the message in front: those that it names, or those of the channel. `None` while they are being read.
+/// Receivers of the first message in the queue: its explicit receivers, or else those of the channel. `None` while they are being read.
 fn receivers(index: usize, chan: &mut Chan, owners: &Owners, counts: &mut Counts, now: Now, out: &mut impl Out) -> Option<Arc<Tag>> {
     if let Some(uids) = chan.distributing.front().and_then(|d| d.receivers.as_ref()) {
         counts.tags += 1;

@@ -1,4 +1,5 @@
-//! Facts for verdicts: cached ones, queries for missing ones, and their answers.
+//! Decides whether a message may be sent (its *verdict*). The *facts* for this decision, such as bans and membership, are cached. Missing facts are
+//! queried from the cluster.
 
 use wk_link::record::Message;
 use wk_proto::cluster::v1 as pb;
@@ -39,14 +40,14 @@ impl Asked {
 pub(super) enum What {
     /// A fact about the channel or a sender.
     Fact(Needs, Box<str>),
-    /// Whether a message is stored; `true`: also under the id of an earlier attempt.
+    /// Whether the message with this id is stored. If the flag is true, an earlier attempt with another id counts too.
     Stored(i64, bool),
-    /// Conversation of a user that the channel id names.
+    /// Conversation of a user whose uid is part of the channel id.
     Conversation(Box<str>),
 }
 
 impl Channels {
-    /// Verdict for the message in front. `None` if there is no message, or if missing facts had to be queried.
+    /// Verdict for the first message in the queue. `None` if there is no message, or if missing facts had to be queried.
     pub(super) fn next_verdict(&mut self, index: usize, now: Now) -> Option<Verdict> {
         if self.rules.pulls
             && let Some(verdict) = self.without_rows(index, now)
@@ -201,7 +202,7 @@ impl Channels {
         self.lookups.want(Asked::new(index, What::Stored(incoming.message_id, by_payload)), query);
     }
 
-    /// Sends all queries of this drain in one request, or in several above [`LOOKUP_QUERIES_MAX`].
+    /// Sends all collected queries, at most [`LOOKUP_QUERIES_MAX`] in each request.
     pub(super) fn send_lookups(&mut self, out: &mut impl Out) {
         while let Some((load, queries)) = self.lookups.request(LOOKUP_QUERIES_MAX) {
             self.counts.queries += u64::try_from(queries.len()).unwrap_or(0);
@@ -305,14 +306,14 @@ fn channel_ref(id: &str, kind: ChannelType) -> pb::ChannelRef {
 /// The query for one fact; `None` when a person channel has no peer.
 fn query(id: &str, kind: ChannelType, uid: &str, need: Needs) -> Option<pb::Query> {
     use pb::query::Of;
-    // Lists belong to the base channel. Those of a person channel belong to the receiver.
+    // Lists are stored under the channel id without the command suffix. For a person channel, they are stored under the receiver's uid.
     let list = |list: pb::List| {
         let owner = if kind == ChannelType::PERSON { person_peer(id, uid)? } else { base_id(id) };
         Some(pb::ListKey { list: list.into(), channel: Some(channel_ref(owner, kind)) })
     };
     let contains = |l: pb::List| Some(Of::Contains(pb::MemberKey { list: Some(list(l)?), member: uid.to_owned() }));
     let of = match need {
-        // The state belongs to the internal id, including the command suffix.
+        // The info row is stored under the internal id, including the command suffix.
         Needs::INFO => Of::Row(pb::RowKey { table: pb::Table::ChannelInfo.into(), id: id.to_owned(), sub: u32::from(kind.0) }),
         Needs::ALLOW_ANY => Of::Count(list(pb::List::Allow)?),
         Needs::DENIED => contains(pb::List::Deny)?,

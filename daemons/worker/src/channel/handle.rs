@@ -1,7 +1,7 @@
 //! Decisions of the channel pool: no I/O, no clocks. Resulting actions go to an [`Out`].
 //!
-//! The messages of a drain are first sorted into their channels. Then [`Channels::flush`] processes every channel that changed. It gives
-//! verdicts (missing facts are queried in one lookup), sends one append request for all channels that are ready, and distributes messages.
+//! In each round of the event loop, new messages are first queued in their channels. Then [`Channels::flush`] processes every channel that changed.
+//! It checks permissions (missing data is queried in one lookup), sends one append request for all channels that are ready, and distributes messages.
 
 use bytes::Bytes;
 use hashbrown::HashSet;
@@ -54,17 +54,17 @@ pub trait Out {
     fn ask(&mut self, hook: Hook, x: &item::Ask<'_>) -> Ticket;
     /// Asks the api for the rows of a channel.
     fn pull(&mut self, x: &item::Pull<'_>) -> Ticket;
-    /// Ends a question that is answered or not needed any more.
+    /// Settles a request to a hook that is answered or no longer needed.
     fn answered(&mut self, hook: Hook, ticket: Ticket);
     /// Sends queries to the cluster in one request. The answers come back with the number `load`.
     fn lookup(&mut self, load: usize, queries: Vec<pb::Query>);
-    /// Reads all members of a list. They come back with place and epoch of the channel.
+    /// Reads all members of a list. The reply carries the same `chan` and `epoch`.
     fn members(&mut self, chan: usize, epoch: u32, list: pb::ListKey);
     /// Creates conversations for first messages. The result comes back with the number `request`.
     fn conversations(&mut self, request: usize, changes: Vec<pb::Command>);
     /// Sends one append request. The reply comes back with the number `request`.
     fn append(&mut self, request: usize, channels: u32, batches: Bytes);
-    /// Activates gained buckets: loads their cursors and reads their journals. Then [`Channels::open`] gets the same number.
+    /// Activates gained buckets: loads their cursors and reads their journals. Afterwards, [`Channels::open`] is called with the same `number`.
     fn activate(&mut self, number: u64, buckets: Vec<u16>);
     /// True when the push workers cannot take more at the moment.
     fn congested(&self) -> bool;
@@ -75,23 +75,23 @@ pub trait Out {
 pub struct Rules {
     /// Allow lists of persons are not checked.
     pub person_allow_off: bool,
-    /// First messages create conversations.
+    /// The first message of a channel creates conversations for its users.
     pub conversations: bool,
     /// Hook that is asked before a message is sent.
     pub before_send: Option<BeforeSend>,
     /// The backend provides rows of channels.
     pub pulls: bool,
-    /// `plugin.required` names plugins. Messages are refused while these cannot be asked.
+    /// `plugin.required` names plugins. Messages are refused while these plugins are unavailable.
     pub plugins_required: bool,
-    /// Incarnation of this worker. Answers to questions of an earlier one are ignored.
+    /// Incarnation of this worker. Answers to requests of an earlier incarnation are ignored.
     pub life: Incarnation,
     /// Fixed bug that a test has enabled again.
     pub bug: Option<Bug>,
-    /// A tag unused for this long is dropped. Unit: ms.
+    /// A cached list of receivers (a *tag*) is dropped when it was unused for this long. Unit: ms.
     pub tag_expire_ms: u64,
     /// A channel unused for this long leaves memory. Unit: ms.
     pub idle_ms: u64,
-    /// Number of channels in memory above which unused ones are dropped after a short time.
+    /// With more channels than this in memory, unused channels are dropped after a short time.
     pub channels_max: usize,
     /// Maximum number of messages per append of a channel.
     pub batch_messages: usize,
@@ -255,7 +255,8 @@ impl Channels {
         }
     }
 
-    /// Sets whether the messages of streams get their whole text at the end. Clients that know no EVENTs then wait for it.
+    /// Sets whether the messages of streams get their whole text at the end. If so, clients without support for EVENTs get such a message only when
+    /// its text is complete.
     pub fn complete_streams(&mut self, on: bool) {
         self.completes_streams = on;
     }
@@ -287,7 +288,7 @@ impl Channels {
         }
     }
 
-    /// Processes all channels that changed in a drain.
+    /// Processes all channels that changed since the last flush.
     pub fn flush(&mut self, now: Now, out: &mut impl Out) {
         while let Some(dirty) = self.chans.take_dirty() {
             for index in dirty {
@@ -342,14 +343,14 @@ impl Channels {
         self.expire_pulls(now, out);
         self.repeat_appends(now, out);
         if stalled || self.system.is_none() {
-            // Messages that wait for facts: refuse the late ones now.
+            // Refuse messages whose deadline has passed while they waited for a lookup.
             self.chans.touch_all(|chan| chan.incoming.front().is_some_and(|first| Self::is_late(first, now)));
         }
         self.unblock_all(now, out);
         self.chans.sweep(&self.rules, now);
     }
 
-    /// Number of messages that are accepted and not distributed. A drain waits for them.
+    /// Number of messages that are accepted and not distributed. A graceful stop waits for them.
     pub fn under_way(&self) -> usize {
         self.chans.messages() + self.sizes().delivering
     }

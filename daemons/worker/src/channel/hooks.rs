@@ -1,8 +1,8 @@
 //! Hooks that are asked before a message is stored or passed on: first the backend, then plugins.
 //!
-//! A message waits for them at the front of its channel, after the check for duplicates and permission, so messages stay in order. Hooks are
-//! asked about the messages behind it at the same time, so that waiting times do not add up. A repeated message shares the question of the first
-//! attempt. Without a hook, a message costs one branch on [`Hooks::is_on`].
+//! Hooks are asked after the checks for duplicates and permission. The message waits at the front of its channel's queue, so messages stay in order.
+//! Hooks are asked about the messages behind it at the same time, so that waiting times do not add up. A repeated message causes no new request to
+//! the hook (*question*): it uses the answer for the first attempt. Without a hook, a message costs one branch on [`Hooks::is_on`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,7 +35,7 @@ pub enum Hook {
     Plugins,
 }
 
-/// Settings of `hooks.beforeSend` that the worker needs, also when the api fails to answer.
+/// Settings of `hooks.beforeSend` that the worker needs, for example to decide by itself when the api does not answer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BeforeSend {
     /// Channel types whose messages the hook sees; empty: all.
@@ -78,7 +78,7 @@ struct Question {
     ticket: Ticket,
 }
 
-/// Hooks and their open questions.
+/// Hooks and their unanswered questions.
 #[derive(Debug, Default)]
 pub struct Hooks {
     backend: Option<BeforeSend>,
@@ -167,7 +167,7 @@ impl Incoming {
     }
 }
 
-/// Earlier message that the one at `place` repeats, if it is still being processed.
+/// Earlier attempt of a repeated message, if that attempt is still being processed.
 enum Earlier {
     /// There is none.
     None,
@@ -196,8 +196,8 @@ impl Channels {
         self.chans.touch_all(|chan| !chan.incoming.is_empty());
     }
 
-    /// Notes whether a plugin host runs. Without one, messages pass, unless plugins are required. If a host ran when this worker started, its
-    /// plugins may have seen every message so far. Then messages wait until the host reports.
+    /// Notes whether a plugin host runs. Without one, messages pass, unless plugins are required. If a host was already running when this worker
+    /// started, messages wait until the host reports its plugins. Otherwise they could bypass a plugin.
     pub fn plugin_host(&mut self, runs: bool, now: Now) {
         self.hooks.plugin_host.table(runs, now);
         if self.hooks.plugin_host.is_awaited(now) {
@@ -224,7 +224,7 @@ impl Channels {
         }
     }
 
-    /// Verdict of the hooks on the message in front; `None` while an answer is outstanding.
+    /// Verdict of the hooks on the first message in the queue; `None` while an answer is outstanding.
     pub(super) fn hooks_verdict(&mut self, index: usize) -> Option<Verdict> {
         let chan = self.chans.get(index)?;
         let front = chan.incoming.front()?;
@@ -238,8 +238,8 @@ impl Channels {
         }
     }
 
-    /// Lets messages of backends and plugins overtake messages of clients that wait for a hook. The hook may send such a message before it
-    /// answers, and would otherwise wait for itself. They stay in order among themselves.
+    /// Lets messages of backends and plugins overtake messages of clients that wait for a hook. A hook may send such a message before it answers, and
+    /// would otherwise deadlock. The overtaking messages stay in order among themselves.
     pub(super) fn let_backends_pass(&mut self, index: usize) {
         let Some(chan) = self.chans.get(index) else { return };
         let waits = |front: &Incoming| matches!(self.hooks.progress(front, chan.key.kind), Progress::Open(_));
@@ -253,7 +253,7 @@ impl Channels {
         }
     }
 
-    /// Place and verdict of the first message that no client sent, if nothing is missing for its verdict.
+    /// Queue position and verdict of the first message from a backend or plugin; `None` if it cannot be decided yet.
     fn first_of_backends(&self, index: usize) -> Option<(usize, Verdict)> {
         let chan = self.chans.get(index)?;
         let (place, first) = chan.incoming.iter().take(PASSING_MAX).enumerate().find(|(_, incoming)| incoming.conn.is_none())?;
@@ -300,7 +300,7 @@ impl Channels {
         let earlier = earlier(chan, place);
         let Some(incoming) = chan.incoming.get_mut(place) else { return };
         match earlier {
-            // The earlier message has not been asked about yet. This one waits for it.
+            // The hook has not been asked about the earlier attempt yet. This repetition waits for that.
             Earlier::Is(Progress::Due(_), _) => {}
             Earlier::Is(progress, payload) => {
                 if incoming.message().is_some_and(|message| *message.payload != *payload) {
@@ -316,7 +316,7 @@ impl Channels {
         }
     }
 
-    /// Sends the questions of a drain.
+    /// Sends the questions that were collected since the last flush.
     pub(super) fn send_questions(&mut self, now: Now, out: &mut impl Out) {
         for (number, index, hook) in std::mem::take(&mut self.hooks.new) {
             let Some(chan) = self.chans.get(index) else { continue };
@@ -364,10 +364,11 @@ impl Channels {
         }
     }
 
-    /// Ends questions that a hook has not answered in time, or that keep buckets from moving. Their messages continue with the assumed answer.
+    /// Ends questions that a hook has not answered in time, or that block a move of buckets. Their messages get the default answer
+    /// (`Hooks::silence`).
     pub(super) fn expire_questions(&mut self, now: Now, out: &mut impl Out) {
         if matches!(self.hooks.plugin_host, PluginHost::Awaited(_)) && !self.hooks.plugin_host.is_awaited(now) {
-            tracing::warn!("the plugin host does not say whether plugins want to see messages: until it does, they pass without them");
+            tracing::warn!("the plugin host has not reported its plugins: until it does, messages bypass optional plugins");
             self.ask_plugins(false);
         }
         let is_over = |question: &Question| question.until_ms <= now.mono_ms || self.is_in_the_way(question.chan, question.asked_ms, now);
@@ -376,10 +377,10 @@ impl Channels {
             let Some(question) = self.hooks.open.remove(&number) else { continue };
             self.counts.unanswered += 1;
             if question.until_ms > now.mono_ms {
-                tracing::debug!(number, "buckets move: a message does not wait for its hook any longer");
+                tracing::debug!(number, "a message stops waiting for its hook, because buckets are moving");
             } else if let Some(suppressed) = UNANSWERED.pass() {
                 let who = if question.hook == Hook::Backend { "api" } else { "plugin host" };
-                tracing::error!(who, suppressed, "a question about a message was not answered: look at the log of this process");
+                tracing::error!(who, suppressed, "a hook request timed out: see the log of the process named in `who`");
             }
             out.answered(question.hook, question.ticket);
             let silence = self.hooks.silence(question.hook);

@@ -1,4 +1,4 @@
-//! Changes of a channel's rows and lists. They drop cached facts and update the receivers.
+//! Handles changes of a channel's rows and lists: drops the cached data for permission checks, and updates the receivers.
 
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::List;
@@ -78,7 +78,7 @@ fn follow(chan: &mut Chan, members: &Members) -> bool {
     if matches!(chan.tag, TagState::Unknown) {
         return true;
     }
-    // The user whom the id names receives messages without being a member.
+    // A user whose uid is part of the channel id receives messages without being a member.
     let changed = uids.iter().map(String::as_str).filter(|uid| Some(*uid) != named);
     chan.since.extend(changed.map(|uid| (uid.into(), joined)));
     // When there are more changes than receivers, a new read of the members is cheaper.

@@ -23,8 +23,8 @@ pub(super) struct Moving {
 }
 
 impl Moving {
-    /// True when the move waits for messages of this channel: the channel itself moves, or the sender of one of its messages does. Messages in
-    /// front of that one have to finish first.
+    /// True when the move waits for messages of this channel: the channel itself moves, or the sender of one of its messages does. All queued
+    /// messages count, because the sender's message cannot finish before those in front of it.
     fn waits_for(&self, chan: &Chan) -> bool {
         let moves = |uid: &str| self.users.has(Bucket::of(uid));
         let of_clients = || chan.incoming.iter().filter(|incoming| !incoming.conn.is_none()).filter_map(|incoming| incoming.message());
@@ -42,7 +42,7 @@ impl Channels {
         self.moving = (!channels.is_empty() || !users.is_empty()).then_some(Moving { channels, users, until_ms });
     }
 
-    /// True when a move waits for the answer to a question about this channel, and the question has had its time.
+    /// True when a move waits for the answer to a question about this channel, and the time for this answer has run out.
     pub(super) fn is_in_the_way(&self, chan: usize, asked_ms: u64, now: Now) -> bool {
         let over = |moving: &&Moving| moving.until_ms <= now.mono_ms && asked_ms.saturating_add(MOVE_ANSWER_MS) <= now.mono_ms;
         let moving = self.moving.as_ref().filter(over);

@@ -1,9 +1,10 @@
-//! Conversations of the users that a channel id names. These users are on no list, so the first message creates their conversations.
+//! Creates the conversations of users whose uids are part of the channel id, as in a chat between two persons. These users are on no member list, so
+//! this happens with the first message.
 //!
-//! Queries for these conversations leave together with those for permission. The first message is answered when the conversations exist, so that
-//! both users find them at once. It is also answered when the first attempt to create them has failed. The distribution of a stored message
-//! counts as done only when they exist: the cursor waits, so a crash repeats the work. When they are known to exist, each batch only compares
-//! the versions of both users' rows.
+//! The queries for these conversations are sent together with the queries for the permission check. The first message is answered when the
+//! conversations exist, so that both users find them at once. It is also answered when the first attempt to create them has failed. The distribution
+//! of a stored message counts as done only when they exist: the cursor waits, so a crash repeats the work. When they are known to exist, each batch
+//! only compares the versions of both users' rows.
 //!
 //! Conversations are also removed elsewhere, when a user blocks another one or is erased. The user worker then reports changed rows of this
 //! user, and the next message queries again.
@@ -26,13 +27,13 @@ use crate::conversations::rules;
 use crate::limits::{CONVERSATIONS_IN_FLIGHT, CONVERSATIONS_OF_CHANNELS};
 use crate::origin::Now;
 
-/// State of the conversations of the users that a channel id names.
+/// State of the conversations of the users whose uids are part of the channel id.
 #[derive(Debug, Default)]
 pub enum Named {
     /// Not queried yet.
     #[default]
     Unknown,
-    /// They exist, or the id names no user. Holds the versions of the users' rows at the time of the query.
+    /// They exist, or the id contains no uid. Holds the versions of the users' rows at the time of the query.
     There(u32),
     /// The cluster is being queried, or is creating them.
     Open(Box<Open>),
@@ -47,7 +48,7 @@ pub struct Open {
     asked: usize,
     /// Users without the conversation.
     missing: Vec<Box<str>>,
-    /// Stored messages whose distribution waits for the conversations, as places of their Delivers.
+    /// Stored messages whose distribution waits for the conversations, as indexes in `Distribution::delivering`.
     waiting: Vec<usize>,
     /// Sequence before the first of these messages.
     before: u32,
@@ -86,8 +87,8 @@ impl Named {
         true
     }
 
-    /// Holds back the cursor for a stored message until the conversations exist. `delivers` is the place of its Delivers. Returns false if they
-    /// exist.
+    /// Holds back the cursor for a stored message until the conversations exist. `delivers` is its index in `Distribution::delivering`. Returns false
+    /// if the conversations exist already.
     pub(super) fn hold(&mut self, seq: u64, delivers: usize) -> bool {
         let Self::Open(open) = self else { return false };
         let before = position(seq.saturating_sub(1));
@@ -96,7 +97,7 @@ impl Named {
         true
     }
 
-    /// Drops the knowledge that conversations exist, because a change of lists may have removed one.
+    /// Forgets that the conversations exist, because a change of lists may have removed one.
     pub fn forget(&mut self) {
         if matches!(self, Self::There(_)) {
             *self = Self::Unknown;
@@ -166,8 +167,8 @@ impl Channels {
         }
     }
 
-    /// Handles the result of a request. If `done` is false, the next tick retries, and the answers of all waiting channels are sent without
-    /// their conversations.
+    /// Handles the result of a request. If `done` is false, the next tick retries, and the answers of all waiting channels are sent although their
+    /// conversations do not exist yet.
     pub fn named_made(&mut self, request: usize, done: bool, now: Now, out: &mut impl Out) {
         for index in self.making.requests.try_remove(request).unwrap_or_default() {
             self.settle_named(index, done, now, out);

@@ -21,11 +21,11 @@ pub struct Links {
     pub gateways: LinkSet,
     /// To the push workers.
     pub pushes: LinkSet,
-    /// To the apis: answers to what they sent.
+    /// To the apis: answers to their messages, and requests to the backend.
     pub apis: LinkSet,
-    /// To the plugin host: questions.
+    /// To the plugin host: messages that plugins check before they are stored.
     pub plugins: LazyLinks,
-    /// Senders whose items are settled.
+    /// Processes that send items to this worker.
     pub peers: Peers,
     /// Calls that the pool's task has to make.
     pub calls: Vec<Call>,
@@ -87,7 +87,7 @@ impl Out for Links {
             return;
         }
         // A refused message must not be replayed: after a restart, this worker could store it, although the client was told that it was refused. So
-        // the answer leaves first, and the item is settled for good.
+        // send the answer first, and then settle the item in a way that rules out a replay.
         let is_refused = ack.reason != Reason::SUCCESS;
         let token = if is_refused { 0 } else { done.token() };
         self.gateways.push_conn(conn, item(self.encoder.encode(ack)), token);

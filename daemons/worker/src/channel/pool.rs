@@ -41,15 +41,15 @@ pub enum Ask {
     SaveCursors(oneshot::Sender<()>),
     /// Read the current state of these streams.
     Events(Vec<pb::EventsOf>, oneshot::Sender<pb::EventsReply>),
-    /// The system accounts have changed. Answered when a read that began later has succeeded.
+    /// The system accounts have changed. Answered after a read of the list that began after this request.
     ReloadSystemUids(oneshot::Sender<()>),
     /// Rows and lists of any channel or person may have changed.
     Forget(oneshot::Sender<()>),
-    /// Read receivers as they are in memory.
+    /// Return the cached lists of receivers.
     Tags(TagsRequest, oneshot::Sender<TagsReply>),
 }
 
-/// Number of cursor saves after which the cursors of idle buckets are moved up too.
+/// Once in this many saves, the cursors of idle buckets are advanced too.
 const ALL_CURSORS_EVERY: u64 = 120;
 
 /// Channel pool.
@@ -62,7 +62,7 @@ pub struct ChannelPool {
     /// Changes of rows in progress.
     pub changes: Changes,
     pub channels: Channels,
-    /// Messages that grow by events.
+    /// Streams: messages whose text arrives piece by piece in events.
     pub streams: Streams,
     pub links: Links,
     /// Starts calls to the cluster.
@@ -85,12 +85,12 @@ pub struct Run {
     last_system: Option<Instant>,
     /// The system accounts are being read. There is one read at a time, so that an older list never replaces a newer one.
     system_reading: bool,
-    /// Callers that wait for a read that has not begun, and for the one in progress.
+    /// Callers that wait for the next read (`system_wanted`), and callers that wait for the read in progress (`system_waiting`).
     system_wanted: Vec<oneshot::Sender<()>>,
     system_waiting: Vec<oneshot::Sender<()>>,
     /// Readers of the journal that wait for room.
     journal: Vec<oneshot::Sender<()>>,
-    /// Callers that wait for a cursor save that has not begun, and for the one in progress.
+    /// Callers that wait for the next save of cursors (`flush`), and callers that wait for the save in progress (`flushing`).
     flush: Vec<oneshot::Sender<()>>,
     flushing: Vec<oneshot::Sender<()>>,
     /// Epoch of the first node table.
@@ -123,7 +123,7 @@ impl Decisions for ChannelPool {
         }
     }
 
-    /// Answers of hooks complete messages in progress.
+    /// A stopping pool still accepts answers of hooks and backends, because messages in progress wait for them.
     fn finishes(kind: Kind) -> bool {
         matches!(kind, Kind::Verdict | Kind::Pulled)
     }
@@ -160,8 +160,8 @@ impl Decisions for ChannelPool {
         }
     }
 
-    /// Settles an item that has crashed two receivers, so that nothing waits for it. A Deliver is given up for its receivers. The client of a
-    /// SENDACK has lost its connection in the crash.
+    /// Settles an item that has crashed two receivers, so that nothing waits for it. If the item is a Deliver, its users do not get it. If it is a
+    /// SENDACK, the client has lost its connection in the crash anyway.
     fn poisoned(&mut self, item: &Poisoned) {
         self.done(&[item.token]);
     }
@@ -287,7 +287,7 @@ impl Decisions for ChannelPool {
         if !cursors.is_empty()
             && let Err(err) = self.caller.cluster.save_cursors(cursors).await
         {
-            tracing::warn!(%err, "last cursors are not saved: the next life distributes some messages once more");
+            tracing::warn!(%err, "last cursors are not saved: the next process will distribute some messages again");
         }
         tracing::info!(under_way, "channel pool has drained");
     }

@@ -24,7 +24,7 @@ pub enum Rows {
     Unknown,
     /// Requested, and messages wait.
     Awaited,
-    /// Stored, or the backend has none. After this time they are requested again while messages continue. Unit: monotonic ms.
+    /// Stored, or the backend has none. After this time, the rows are requested again, but messages do not wait for the answer. Unit: monotonic ms.
     There(u64),
     /// The request failed, so messages are refused. The next attempt is after this time. Unit: monotonic ms.
     Missing(u64),
@@ -52,8 +52,8 @@ fn has_no_rows(kind: ChannelType) -> bool {
 }
 
 impl Channels {
-    /// Verdict on the message in front while the rows of its channel are missing; an inner `None` means that it waits. `None`: the rows are
-    /// there, or not needed.
+    /// Returns `None` if the rows of the channel are stored or not needed. Otherwise returns the verdict on the first message in the queue, where
+    /// `Some(None)` means that the message waits.
     pub(super) fn without_rows(&mut self, index: usize, now: Now) -> Option<Option<Verdict>> {
         let front = self.chans.get(index)?.incoming.front()?;
         if front.failed || matches!(front.stored, Stored::Asked | Stored::Yes(..)) {
@@ -89,7 +89,7 @@ impl Channels {
         chan.rows
     }
 
-    /// Requests the rows that a drain needs.
+    /// Sends the requests for rows that were collected since the last flush.
     pub(super) fn send_pulls(&mut self, now: Now, out: &mut impl Out) {
         for index in std::mem::take(&mut self.pulls.new) {
             let Some(chan) = self.chans.get_mut(index) else { continue };
@@ -124,7 +124,7 @@ impl Channels {
         };
     }
 
-    /// Ends requests that the api has not answered in time, or that keep buckets from moving. They count as failed.
+    /// Ends requests that the api has not answered in time, or that block a move of buckets. They count as failed.
     pub(super) fn expire_pulls(&mut self, now: Now, out: &mut impl Out) {
         let is_over = |open: &Open| {
             let asked_ms = open.until_ms.saturating_sub(PULL_WITHIN_MS);

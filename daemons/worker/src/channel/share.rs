@@ -16,8 +16,8 @@ const CHANNEL: Daemon = Daemon::Worker(Pool::Channel);
 impl Channels {
     /// Applies a node table. `me` is the place of this worker in the channel pool. Returns true when it gains buckets.
     pub fn table(&mut self, table: &wk_rpc::Table, me: Place, out: &mut impl Out) -> bool {
-        // Distribution is paused while receivers move, so that later messages do not overtake those being delivered. Tags for former owners are
-        // rebuilt on their next use.
+        // Distribution is paused while receivers move, so that later messages do not overtake those being delivered. Lists of receivers that were
+        // grouped by the former owners are rebuilt on their next use.
         for chan in self.distribution.table(table) {
             self.unblock(chan);
         }
@@ -99,7 +99,7 @@ impl Channels {
         let append = self.chans.get(index).and_then(|c| c.append.as_ref());
         match code {
             Code::Fenced => append.is_some(),
-            // If an earlier attempt may have stored the messages, only a retry can tell.
+            // If an earlier attempt may have stored the messages, only a retry can show whether it did.
             Code::DiskFull => append.is_some_and(|append| append.unknown),
             _ => code.retryable(),
         }

@@ -1,13 +1,13 @@
-//! Streams: messages that grow by events (`docs/protocol/semantics.md` §13).
+//! Streams: messages whose text arrives piece by piece in events (`docs/protocol/semantics.md` §13).
 //!
 //! [`state`] applies events, [`payload`] parses their JSON, [`push`] encodes them for clients. [`session`] is one stream in memory, [`handle`]
 //! holds all of them. [`save`] decides when they are saved, [`store`] reads them, [`pool`] carries out the decisions. [`complete`] writes the text of
 //! a stream that ends into its message.
 //!
 //! Invariants
-//! - An event is settled when the cluster has stored everything that it changed. The stored state names the last event of each api. So an event
-//!   that an api repeats to the next owner of the channel is applied once.
-//! - Deltas are sent at once, other events when they are saved. Both stay in order.
+//! - An event is settled when the cluster has stored everything that it changed. The stored state records the last event of each api process. So if
+//!   an api repeats an event to the next owner of the channel, the event is not applied twice.
+//! - Deltas (pieces of text) are sent to clients at once. Other events are sent after they are saved. Clients get all events in order.
 //! - Each save has the next revision of its stream, and the cluster refuses any other. So a late save of a former owner overwrites nothing.
 
 pub mod complete;

@@ -16,7 +16,7 @@ const PUSH: Daemon = Daemon::Worker(Pool::Push);
 /// Push worker of each bucket.
 #[derive(Debug, Clone)]
 pub struct Owners {
-    /// Raised with each change; 0: no table yet.
+    /// Incremented with each change; 0: no table yet.
     pub version: u32,
     /// All push workers, on all nodes.
     places: BTreeSet<Place>,
@@ -30,7 +30,7 @@ impl Default for Owners {
 }
 
 impl Owners {
-    /// Applies a node table. Returns true when owners have changed. While an owner is missing together with its node, nothing is distributed.
+    /// Applies a node table. Returns true when owners have changed. Ignores a table in which a bucket has no owner.
     pub fn set(&mut self, table: &Table) -> bool {
         let Some(of_bucket) = table.owners(PUSH).map(|[owner, _]| owner).collect::<Option<Box<[Place]>>>() else { return false };
         if self.version > 0 && self.of_bucket == of_bucket {
@@ -136,7 +136,7 @@ impl Tag {
         Self { parts: parts.into(), uids, version: owners.version }
     }
 
-    /// Adds an empty part for each push worker that has none. It may have connections that subscribed without being members.
+    /// Adds an empty part for each push worker that has none. Such a worker may have connections that subscribed without being members.
     #[must_use]
     pub fn everywhere(mut self, owners: &Owners) -> Self {
         let missing = owners.places.iter().filter(|place| self.parts.iter().all(|part| part.to != **place));
@@ -191,7 +191,7 @@ mod tests {
         let all_but_few: Vec<&str> = members.iter().copied().filter(|uid| uid.len() > 2).collect();
         let few = changed.after(&since(&all_but_few, false), &owners);
         assert_eq!(few.uids, members.len() - all_but_few.len());
-        assert!(few.parts.len() <= 4, "not one for each part that there was");
+        assert!(few.parts.len() <= 4, "the tag is rebuilt with fewer parts");
         let slots =
             |uids: &[&str]| Tag::build(uids.iter().copied(), &owners).everywhere(&owners).parts.iter().map(|p| p.to.slot()).sum::<u16>();
         assert_eq!((slots(&[]), slots(&["a"])), (1, 1), "slots 0 and 1, once each");

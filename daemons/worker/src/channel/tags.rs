@@ -1,4 +1,4 @@
-//! Shows operators the receiver tags in memory.
+//! Lets operators inspect the cached lists of receivers (*tags*).
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ use crate::limits::SHOWN_UIDS_BYTES_MAX;
 use crate::origin::Now;
 
 impl Chans {
-    /// Returns the tag of one channel, or the tags of any channels up to a limit. Above [`SHOWN_UIDS_BYTES_MAX`], the uids are left out.
+    /// Returns the tag of one channel, or, if the request names no channel, up to `limit` tags. Once the uids in the reply exceed
+    /// [`SHOWN_UIDS_BYTES_MAX`], the remaining tags are returned without uids.
     #[must_use]
     pub fn tags(&self, request: &pb::TagsRequest, now: Now) -> pb::TagsReply {
         let limit = usize::try_from(request.limit).unwrap_or(usize::MAX);

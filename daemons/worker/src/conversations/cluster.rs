@@ -85,7 +85,7 @@ pub async fn last_seqs(cluster: &impl Cluster, channels: &[pb::ChannelRef]) -> R
     Ok(seqs.chunks(2).map(|both| (both.first().copied().unwrap_or(0), both.last().copied().unwrap_or(0))).collect())
 }
 
-/// Changes conversations in order. A change that the cluster refuses for good is left out, so that nothing waits for it forever.
+/// Changes conversations in order. A change that the cluster refuses permanently is skipped, so that nothing waits for it forever.
 ///
 /// # Errors
 /// Some changes were not made by `until`.

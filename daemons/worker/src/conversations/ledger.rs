@@ -1,4 +1,5 @@
-//! Applies changes of lists, one at a time in each bucket. After each change, writes the conversation changes that follow from it.
+//! Applies changes of lists, one at a time in each bucket. After each change, writes the conversation changes that follow from it. Until they are
+//! written, the bucket *owes* them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,7 +47,7 @@ struct Shared<C> {
     bug: Option<Bug>,
     /// Lock of each bucket. It is held while lists of the bucket change, until the owed conversations are written.
     turns: Vec<tokio::sync::Mutex<()>>,
-    /// Buckets that may owe conversations: gained ones, and those with an unfinished change.
+    /// Buckets that may owe conversations: newly owned ones, and those with an unfinished change.
     open: Mutex<BTreeSet<u16>>,
     /// Signals an unfinished change.
     wake: Notify,
@@ -100,9 +101,9 @@ impl<C: Cluster> Ledger<C> {
         Ok(self.0.cluster.features() >= CONVERSATIONS)
     }
 
-    /// Stores changes of one routing id, and the conversations that follow from them. `told` is called as soon as rows may have changed, for
-    /// changes of members in the order in which they were applied. It gets false after a failure: it is unknown what was applied, so cached rows
-    /// must be dropped.
+    /// Stores changes of one routing id, and the conversations that follow from them. The callback `told` is called as soon as rows may have changed.
+    /// For changes of members, these calls have the same order as the changes. The argument is false after a failure: then it is unknown what was
+    /// applied, so cached rows must be dropped.
     ///
     /// # Errors
     /// The changes are refused, or not done in time. Owed conversations are written later.
@@ -150,7 +151,7 @@ impl<C: Cluster> Ledger<C> {
         Ok(Turn { _change: change, _turn: turn })
     }
 
-    /// Begins a change of a bucket that the caller carries out itself.
+    /// Locks a bucket for a change that the caller makes itself.
     pub(super) async fn begin(&self, bucket: Bucket, until: Instant) -> Result<Turn<'_>, Status> {
         let change = self.0.changes.begin(&self.0.table, self.0.me, bucket)?;
         self.turn(change, bucket, until).await
@@ -224,7 +225,7 @@ impl<C: Cluster> Ledger<C> {
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let again = self.settle().await;
-            // Cancel safe: the next round looks up everything that these futures signal.
+            // Cancel safe: these futures only wake the loop, and the next round reads the current state.
             tokio::select! {
                 _ = table.changed() => owned = self.gain(&owned),
                 () = self.0.wake.notified() => {}
@@ -235,7 +236,7 @@ impl<C: Cluster> Ledger<C> {
         }
     }
 
-    /// Marks newly owned buckets as open. Returns all owned ones.
+    /// Adds newly owned buckets to `open`. Returns all owned ones.
     fn gain(&self, before: &BTreeSet<u16>) -> BTreeSet<u16> {
         let owned = self.owned();
         let mut open = self.0.open.lock();
@@ -244,7 +245,7 @@ impl<C: Cluster> Ledger<C> {
         owned
     }
 
-    /// Writes the conversation changes that open buckets owe. Returns true when this has to be retried.
+    /// Writes the conversation changes that the buckets in `open` owe. Returns true when this has to be retried.
     async fn settle(&self) -> bool {
         let (ledger, until) = (&*self.0, Instant::now() + CONTROL_DEADLINE);
         let open: Vec<u16> = ledger.open.lock().iter().copied().collect();
@@ -266,7 +267,7 @@ impl<C: Cluster> Ledger<C> {
             return true;
         }
         if let Err(err) = self.pay_found(&buckets, until).await {
-            tracing::debug!(%err, "conversations are still owed");
+            tracing::debug!(%err, "pending conversation changes could not be written yet");
             return true;
         }
         let mut open = ledger.open.lock();

@@ -41,7 +41,7 @@ pub struct Rebuild<C = ClusterData> {
     ledger: Ledger<C>,
     /// Value of `conversation.on`.
     on: bool,
-    /// Allow lists of persons are not checked. If they are, their entries create the chats of person channels.
+    /// Allow lists of persons are not checked. If this is false, the entries of these lists create the chats of person channels.
     person_allow_off: bool,
     progress: Arc<Mutex<Progress>>,
     wake: Arc<Notify>,
@@ -92,7 +92,7 @@ impl<C: Cluster> Rebuild<C> {
             let owned = self.ledger.owned();
             let again = if owned == done { false } else { self.all(&owned).await.is_none() };
             done = if again { BTreeSet::new() } else { owned };
-            // Cancel safe: the next round looks up everything that these futures signal.
+            // Cancel safe: these futures only wake the loop, and the next round reads the current state.
             tokio::select! {
                 _ = table.changed() => {}
                 () = self.wake.notified() => done.clear(),
@@ -101,7 +101,7 @@ impl<C: Cluster> Rebuild<C> {
         }
     }
 
-    /// Creates missing conversations in the buckets that are not marked as finished; `None`: to be tried again.
+    /// Creates missing conversations in the buckets that are not marked as finished; `None`: the attempt failed and must be retried.
     async fn all(&self, owned: &BTreeSet<u16>) -> Option<()> {
         let tried = self.try_all(owned).await;
         tried.inspect_err(|err| tracing::debug!(%err, "conversations are not rebuilt yet")).ok()
@@ -117,7 +117,7 @@ impl<C: Cluster> Rebuild<C> {
         let notes = cluster.lookup(owned.iter().map(note).collect()).await.map_err(|err| to_status(&err))?;
         let (noted, left): (Vec<_>, Vec<_>) = owned.iter().copied().zip(notes).partition(|(_, answer)| answer.value.is_some());
         if !self.on {
-            // Remove the marks: conversations that are not created while they are switched off have to be created later.
+            // Remove the marks, so that the missing conversations are created when `conversation.on` is true again.
             let noted: Vec<u16> = noted.into_iter().map(|(bucket, _)| bucket).collect();
             return self.note(&noted, false).await;
         }
@@ -253,7 +253,7 @@ struct Wanted<'a> {
 }
 
 impl<'a> Wanted<'a> {
-    /// Conversations of the users that the channel id names, for the logs that have messages.
+    /// Conversations of the users whose uids are part of the channel id. The chat and the command log count only if they have messages.
     fn named(channel: &'a pb::ChannelRef, seqs: (u32, u32)) -> Vec<Self> {
         let commands = format!("{}{CMD_SUFFIX}", channel.id);
         let mut wanted: Vec<Self> = Vec::new();
@@ -268,7 +268,7 @@ impl<'a> Wanted<'a> {
         wanted
     }
 
-    /// Query whether the user is on the allow list of the other one.
+    /// Query whether the user is on the allow list of the other person in the chat.
     fn is_allowed(&self) -> pb::Query {
         let id = person_peer(&self.channel.id, &self.uid).unwrap_or_default().to_owned();
         let list = pb::ListKey { list: List::Allow.into(), channel: Some(pb::ChannelRef { id, r#type: self.channel.r#type }) };

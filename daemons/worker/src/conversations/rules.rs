@@ -1,4 +1,5 @@
-//! Rules for conversations: which ones follow from a change of lists, and which ones the id of a channel names (`docs/protocol/semantics.md` §7.1).
+//! Rules for conversations: which ones follow from a change of lists, and which ones the first message of a channel creates
+//! (`docs/protocol/semantics.md` §7.1).
 
 use smallvec::SmallVec;
 use wk_proto::cluster::v1 as pb;
@@ -7,7 +8,8 @@ use wk_proto::cluster::v1::{How, Kinds, List};
 use wk_types::ChannelType;
 use wk_types::channel::{CMD_SUFFIX, SYSTEM_UID, Source, base_id, person_channel_id, source};
 
-/// Kinds of conversations that the members of a channel have. Live channels have none; the original keeps no commands of data channels.
+/// Kinds of conversations that the members of a channel have. Live channels have none. Data channels have no conversation for commands, as in the
+/// original server.
 pub fn of_members(kind: ChannelType) -> Kinds {
     match kind {
         ChannelType::LIVE => Kinds::Unspecified,
@@ -46,7 +48,7 @@ fn owed_by(command: &pb::Command) -> Option<pb::Owe> {
     (!none).then(|| pb::Owe { channel: Some(channel), how: how.into(), uids, kinds: kinds.into(), ..pb::Owe::default() })
 }
 
-/// Commands that write owed conversations.
+/// Commands that make the pending conversation changes in `owe`.
 pub fn payment(owe: &pb::Owe) -> Vec<pb::Command> {
     let channel = owe.channel.clone().unwrap_or_default();
     let kind = channel_type(&channel);
@@ -73,8 +75,8 @@ pub fn change(uid: &str, channel: pb::ChannelRef, kinds: Kinds, how: How, positi
     pb::Command { routing_id: uid.to_owned(), change: Some(Change::Conversation(change)) }
 }
 
-/// Users whose conversations the first message of a channel creates, because these users are on no list. `id` includes the suffix of a command
-/// log.
+/// Users who get their conversation with the first message of a channel, because they are on no member list. For a command log, `id` includes the
+/// suffix.
 pub fn named(kind: ChannelType, id: &str, person_allow_off: bool) -> SmallVec<[&str; 2]> {
     let is_command = id.ends_with(CMD_SUFFIX);
     let makes = match kind {
@@ -98,7 +100,7 @@ pub fn of_log(id: &str) -> Kinds {
     if id.ends_with(CMD_SUFFIX) { Kinds::Commands } else { Kinds::Chat }
 }
 
-/// Command that creates the conversation of a user whom the channel id names, unless it exists. Everything up to `before` counts as read.
+/// Command that creates the conversation of a user whose uid is part of the channel id, unless it exists. Everything up to `before` counts as read.
 pub fn first_message(uid: &str, id: &str, kind: ChannelType, before: u32) -> pb::Command {
     let channel = pb::ChannelRef { id: base_id(id).to_owned(), r#type: u32::from(kind.0) };
     let positions = match of_log(id) {

@@ -1,5 +1,5 @@
-//! Histories of changing lists, with a network that is slow and loses requests and answers, and with owners that crash. In the end each user has
-//! the conversations that follow from the last answered change.
+//! Tests random sequences of list changes. The simulated network is slow and loses requests and answers, and the owner of the channels crashes. In
+//! the end each user has the conversations that follow from the last answered change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -163,7 +163,7 @@ impl Cluster for World {
 
     async fn owed(&self, buckets: Vec<u32>) -> Result<pb::OwedReply, CallError> {
         let found = |state: &mut State| {
-            // In order, as they were asked for.
+            // `buckets` is sorted.
             let asked = |id: &str| buckets.binary_search(&u32::from(Bucket::of(id).index())).is_ok();
             let ours = state.owed.iter().filter(|((id, _), _)| asked(id));
             ours.flat_map(|((_, index), owed)| owed.iter().map(|owe| pb::Owed { index: *index, owe: Some(owe.clone()) })).collect()
@@ -295,7 +295,7 @@ async fn hasty_backend(owner: Owner, uid: String, acts: Vec<(usize, Act)>) -> Ve
     for (group, act) in acts.into_iter().filter(|(_, act)| matches!(act, Act::Add | Act::Remove)) {
         owner.attempt(act.command(&uid, GROUPS[group])).await;
     }
-    // Requests in flight arrive. Then the members are the users with a conversation.
+    // Wait for the requests in flight. Afterwards, exactly the members must have a conversation.
     sleep(Duration::from_secs(1)).await;
     let members = |group: &str| owner.world.0.lock().lists.get(&(List::Subscribers.into(), group.to_owned())).cloned().unwrap_or_default();
     let row = |group: &&str| (uid.clone(), (*group).to_owned(), members(group).contains(&uid).then_some((0, u64::MAX)));

@@ -37,9 +37,9 @@ pub struct Conn {
     pub uid: Arc<str>,
     /// Frames that wait for their RECVACK.
     pub unacked: Unacked,
-    /// Last commands that were sent to the connection. Only for level master.
+    /// Last commands that were sent to the connection. Only kept for devices of level master.
     pub commands: Given,
-    /// The client wants to hear of edited messages.
+    /// The client has subscribed to notices about edited messages.
     pub hears_edits: bool,
     /// True while the connection is in `Push::scan`, the connections with frames that wait for a RECVACK.
     pub listed: bool,
@@ -163,8 +163,7 @@ impl Sessions {
     pub fn subscribe(&mut self, id: ConnId, channel_id: &str) {
         let Some(index) = self.index(id) else { return };
         let Some(conn) = self.conns.get_mut(index) else { return };
-        // Only set a flag for this channel, because most connections may subscribe to it. A connection that ends would have to be searched for in a
-        // very long list.
+        // Most connections may subscribe to this channel, so use a flag instead of a list. Removing a connection from such a long list would be slow.
         if channel_id == EDITS_CHANNEL {
             self.hearing_edits += usize::from(!std::mem::replace(&mut conn.hears_edits, true));
             return;
@@ -197,7 +196,7 @@ impl Sessions {
         self.by_channel.get(channel_id).cloned().unwrap_or_default()
     }
 
-    /// Removes a connection. Returns it with everything that waits for it.
+    /// Removes a connection. Returns it with its unacknowledged frames.
     pub fn remove(&mut self, id: ConnId) -> Option<Conn> {
         let index = self.by_id.remove(&id)?;
         let conn = self.conns.try_remove(index)?;
@@ -214,7 +213,7 @@ impl Sessions {
         Some(conn)
     }
 
-    /// Removes and returns sessions that are no longer valid, for example because their gateway has ended. `void` says which.
+    /// Removes and returns sessions that are no longer valid, for example because their gateway has ended. `void` selects them.
     pub fn void(&mut self, void: Void) -> Vec<Conn> {
         let hit = self.conns.iter().filter(|(_, c)| void.hits(c.gateway));
         let ids: Vec<ConnId> = hit.map(|(_, c)| c.id).collect();

@@ -1,4 +1,5 @@
-//! Commands that a device of level master has confirmed. They move the user's position in the command log (`docs/protocol/semantics.md` §9).
+//! Tracks the command messages that a device of level master has confirmed with a RECVACK. A confirmation advances the user's position in the command
+//! log (`docs/protocol/semantics.md` §9).
 //!
 //! Each connection remembers its last commands, even after their resends have ended. Confirmations are batched and written once for each user
 //! and log. If a crash loses them, the user gets these commands again, with the same ids.
@@ -93,12 +94,12 @@ impl Confirmed {
         }
     }
 
-    /// Takes back positions that could not be written.
+    /// Queues positions again that could not be written.
     pub fn again(&mut self, positions: Unwritten) {
         positions.into_iter().for_each(|(place, seq)| self.raise(place, seq));
     }
 
-    /// Takes the positions to write, when they were gathered for long enough.
+    /// Takes the positions to write, once the batching time is over.
     pub fn due(&mut self, now_ms: u64) -> Option<Unwritten> {
         if self.positions.is_empty() {
             return None;
@@ -121,7 +122,7 @@ pub fn change(((uid, log), seq): &(CursorKey, u32)) -> pb::Command {
     let channel = pb::ChannelRef { id: base_id(&log.id).to_owned(), r#type: u32::from(log.kind.0) };
     let positions = match rules::of_log(&log.id) {
         Kinds::Commands => pb::ConversationChange { commands: Some(*seq), ..pb::ConversationChange::default() },
-        // COMPAT: a client may send a command into the chat itself. Confirming it marks the chat as read up to there.
+        // COMPAT: a client may send a command into the chat itself. Confirming it marks the chat as read up to this command.
         _ => pb::ConversationChange { read: Some(*seq), ..pb::ConversationChange::default() },
     };
     rules::change(uid, channel, Kinds::Unspecified, How::IfPresent, positions)
@@ -165,7 +166,7 @@ mod tests {
         };
         let rows: Vec<_> = due.iter().map(change).map(row).collect();
         assert_eq!(rows, [(How::IfPresent, "g".into(), Some(3), None), (How::IfPresent, "g".into(), None, Some(9))]);
-        // The write failed, and a newer one is there.
+        // The write failed, and a newer position was confirmed meanwhile.
         confirmed.add(&uid, command(11, "g____cmd"));
         confirmed.again(due);
         assert_eq!(confirmed.take().into_iter().map(|(_, seq)| seq).max(), Some(11));

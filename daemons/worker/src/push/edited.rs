@@ -26,7 +26,7 @@ impl Push {
     }
 
     fn tell_edit<'x>(&mut self, x: &EditNotice<'_>, channel_id: &str, uids: impl IntoIterator<Item = &'x str>, out: &mut impl Out) {
-        // Clients take large numbers as text only.
+        // Large numbers are sent as strings, because some clients would round them.
         let data = serde_json::json!({
             "channel_id": channel_id,
             "channel_type": x.channel_type.0,

@@ -43,7 +43,7 @@ impl Push {
         }
     }
 
-    /// Adds an EVENT for a connection, unless its client does not know EVENTs, or this one does not fit into a frame.
+    /// Adds an EVENT for a connection, unless its client does not support EVENTs, or the EVENT does not fit into a frame.
     pub(super) fn add_event(&mut self, index: usize, event: &Event<'_>) {
         let Some(conn) = self.sessions.at(index) else { return };
         if !conn.json && !conn.version.has_event() {

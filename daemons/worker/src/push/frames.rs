@@ -11,16 +11,16 @@ use super::cache::Conn;
 use super::handle::Out;
 use crate::limits::SHARED_BYTES_MAX;
 
-/// Differences between users that get the same message.
+/// Properties of a receiver that change the frame of a message.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct View {
     /// The user has sent the message.
     pub is_sender: bool,
-    /// The user is the peer after whom the sender has named the channel.
+    /// The user is the addressee in a person channel, so the frame has the sender's uid as its channel id.
     pub is_named: bool,
 }
 
-/// Connections for which this is equal share a frame.
+/// Connections with the same `Form` share a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Form {
     gateway: Place,
@@ -37,7 +37,7 @@ pub struct To {
     /// Index in [`Frames::frames`].
     frame: usize,
     pub conn: ConnId,
-    /// UNTIL 0.4: both fields, for [`super::out::sealed`].
+    /// UNTIL 0.4: only [`super::out::sealed`] needs `version` and `keys`.
     pub version: Version,
     pub keys: Option<SessionKeys>,
 }
@@ -86,7 +86,7 @@ impl Frames {
         Ok(bytes)
     }
 
-    /// Sends all frames. Returns the number of items, each of which returns `token` when its gateway has received it.
+    /// Sends all frames. Returns the number of items sent. For each item, `token` is reported when its gateway has received the item.
     pub fn send(&mut self, token: u64, out: &mut impl Out) -> u32 {
         let mut items = 0;
         self.to.sort_unstable_by_key(|to| to.frame);

@@ -65,7 +65,7 @@ pub struct Counts {
     pub events: u64,
     /// RECVACKs received.
     pub recvacks: u64,
-    /// RECVACKs that named none of the messages that waited for one.
+    /// RECVACKs that matched none of the unacknowledged messages.
     pub misnamed: u64,
     /// Frames sent again.
     pub resends: u64,
@@ -77,9 +77,9 @@ pub struct Counts {
     pub unsendable: u64,
     /// Receivers without a connection.
     pub offline: u64,
-    /// Messages without a RECVACK when the last master of a user ended, or its app was suspended.
+    /// Messages that had no RECVACK when a user's last connection of level master ended, or when its app was suspended.
     pub missed: u64,
-    /// Receivers whose connections are all slaves.
+    /// Receivers who are connected, but have no active connection of level master.
     pub online_slave: u64,
     /// Receivers with a connection of level master.
     pub online_master: u64,
@@ -105,7 +105,7 @@ pub struct Push {
     pub(super) sessions: Sessions,
     /// Delivers and events of streams that wait for sessions or for room, in order. The send windows of the channel workers bound the queue.
     queue: VecDeque<(Origin, Kind, Bytes)>,
-    /// Items that wait for single gateways.
+    /// Items that wait for a gateway of another node whose link is full.
     pub(super) late: Late,
     jobs: Slab<Job>,
     /// Connections with frames that wait for a RECVACK.
@@ -118,7 +118,7 @@ pub struct Push {
     /// Messages missed by users who may come back soon.
     left: Left,
     is_cut: bool,
-    /// Users for whom plugins answer.
+    /// Users that are bound to a plugin, such as bots. The plugin gets their messages.
     bound: HashSet<Box<str>>,
     /// Whether the plugin host has reported these users.
     plugin_host: PluginHost,
@@ -174,7 +174,7 @@ impl Push {
         self.sessions.keep(owned);
     }
 
-    /// Handles the first contact with a newer life of a sender.
+    /// Handles the first contact with a new incarnation of a sender.
     pub fn met(&mut self, sender: Sender) {
         if sender.daemon == Daemon::Gateway {
             let void = self.gateways.met(sender.life());
@@ -182,7 +182,7 @@ impl Push {
         }
     }
 
-    /// Ends the connections of a gateway life that has ended.
+    /// Ends the connections of a gateway process that has exited.
     fn void(&mut self, void: Void) {
         for conn in self.sessions.void(void) {
             self.ended(conn);
@@ -242,7 +242,8 @@ impl Push {
         out.settle(origin);
     }
 
-    /// Notes whether a plugin host runs. If one does, Delivers wait after a start until it has reported the users for whom plugins answer.
+    /// Notes whether a plugin host runs. If one runs when this worker starts, Delivers wait until the host has reported the users that are bound to
+    /// plugins.
     pub fn plugin_host(&mut self, runs: bool, now: Now) {
         self.plugin_host.table(runs, now);
     }
@@ -255,8 +256,8 @@ impl Push {
         self.bound.extend(x.uids.iter().map(Box::from));
     }
 
-    /// Handles a RECVACK and returns the id of its message. Clients report messages in different ways, so the remembered ones decide which
-    /// message is meant and whether it is a command.
+    /// Handles a RECVACK and returns the id of its message. Clients fill in a RECVACK in different ways. So it is matched against the messages sent
+    /// to this connection, which also shows whether it confirms a command.
     fn recvack(&mut self, ack: item::Receipt) -> MessageId {
         self.counts.recvacks += 1;
         let named = (ack.message_id, ack.message_seq);
@@ -293,7 +294,7 @@ impl Push {
         let before = self.counts.recv_bytes;
         loop {
             let full = out.full();
-            // If one gateway of this node has no room, all clients wait: within a node, that is a fault.
+            // If one gateway of this node has no room, all clients wait. Inside a node, a full link is not normal, so nothing is buffered for it.
             if full.iter().any(|place| place.is_here()) {
                 return;
             }
@@ -345,7 +346,7 @@ impl Push {
         self.open(job, kept);
     }
 
-    /// Settles an event at once, or when the last gateway without room has taken it.
+    /// Settles an event at once, or, if some gateways had no room, when it has been sent to all of them.
     pub(super) fn settle_event(&mut self, origin: Origin, body: &[u8], out: &mut impl Out) {
         if self.late.has_noted() {
             let job = self.jobs.insert(Job { origin, open: 0 });
@@ -400,7 +401,7 @@ impl Push {
     }
 }
 
-/// Token of a job: its place plus one, so that it is never 0.
+/// Token of a job: its index plus one, so that it is never 0.
 fn token_of(job: usize) -> u64 {
     u64::try_from(job).unwrap_or(u64::MAX).saturating_add(1)
 }

@@ -27,7 +27,7 @@ pub struct Item {
     /// Index of its job in `Push::jobs`.
     pub job: usize,
     pub kind: Kind,
-    /// Copied body. The original shares its memory with many others and would keep all of it allocated.
+    /// Copy of the body. The original is a slice of a large shared buffer, and would keep that whole buffer allocated.
     pub body: Bytes,
     /// Connections, all of one gateway.
     pub conns: Vec<Waiting>,

@@ -1,5 +1,5 @@
-//! Keeps the messages that a user has missed: they had no RECVACK when the user's last connection of level master ended, or when its app was
-//! suspended (`docs/protocol/webhooks.md` §4).
+//! Keeps the messages that a user has missed. These are the messages that had no RECVACK when the user's last connection of level master ended, or
+//! when its app was suspended (`docs/protocol/webhooks.md` §4).
 //!
 //! They are reported to the backend if the user does not come back soon. A client that comes back reads them itself. If this process crashes, they
 //! are not reported, but stay in the history.
@@ -32,7 +32,7 @@ pub struct Left {
 }
 
 impl Left {
-    /// Notes the messages that a user has missed after the last master ended.
+    /// Notes the messages that a user has missed when the last connection of level master ended.
     pub fn add(&mut self, uid: &Arc<str>, missed: impl Iterator<Item = Missed>) {
         for (id, deliver) in missed {
             let away = self.users.entry(Arc::clone(uid)).or_default();
@@ -44,14 +44,14 @@ impl Left {
         }
     }
 
-    /// Reports the missed messages of a user with the next [`Left::due`], without waiting for a new connection.
+    /// Makes the next [`Left::due`] return the missed messages of this user, without waiting for the user to reconnect.
     pub fn is_asleep(&mut self, uid: &str, now_ms: u64) {
         if let Some(away) = self.users.get_mut(uid) {
             away.due_ms = now_ms.max(1);
         }
     }
 
-    /// Drops the missed messages of a user who has a master again.
+    /// Drops the missed messages of a user who has an active connection of level master again.
     pub fn is_back(&mut self, uid: &str) {
         if let Some(away) = self.users.remove(uid) {
             self.forget(&away);
@@ -79,7 +79,7 @@ impl Left {
     }
 }
 
-/// Copies a Deliver for one receiver. The original shares its memory with many others and would keep all of it allocated.
+/// Copies a Deliver for one receiver. The original is a slice of a large shared buffer, and would keep that whole buffer allocated.
 pub fn of_one(deliver: &[u8], uid: &str) -> Option<Bytes> {
     let (count, list) = Receivers::encode_list([uid]);
     let deliver = Deliver { receivers: Receivers::new(count, &list), ..Deliver::decode(deliver).ok()? };

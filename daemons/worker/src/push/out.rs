@@ -20,11 +20,11 @@ use crate::peers::Peers;
 pub struct Links {
     /// To the gateways.
     pub gateways: LinkSet,
-    /// Senders whose items are settled.
+    /// Processes that send items to this worker.
     pub peers: Peers,
     /// Notices to the backend; `None` if it does not want to know which users were offline.
     pub notices: Option<Notices>,
-    /// To the plugin host: messages for users for whom plugins answer.
+    /// To the plugin host: messages for users that are bound to a plugin.
     pub plugins: LazyLinks,
     encoder: Encoder,
     /// Connections of the frame that is being sent.
@@ -63,7 +63,7 @@ impl Out for Links {
         let Some((last, others)) = to.split_last() else { return };
         // UNTIL 0.4: remove this branch. A gateway of an earlier release gets a frame for each connection, with an encrypted payload.
         if !self.gateways.knows(Kind::FrameOut) {
-            // A gateway receives items in order, so the last one stands for all.
+            // A gateway receives items in order, so only the last item needs the token.
             for (to, token) in others.iter().map(|to| (to, 0)).chain([(last, token)]) {
                 let body = self.encoder.encode(&RecvOut { conn: to.conn, frame: &sealed(to, frame) });
                 self.gateways.push_conn(to.conn, item(Kind::RecvOut, body), token);
@@ -106,7 +106,7 @@ fn item(kind: Kind, body: Bytes) -> Outgoing {
     Outgoing { bucket: Bucket::default(), kind, body, keep: Keep::UntilReceived }
 }
 
-/// UNTIL 0.4: encrypts the payload of a RECV, as the gateway does it now.
+/// UNTIL 0.4: encrypts the payload of a RECV for a gateway of an earlier release. Current gateways encrypt it themselves.
 fn sealed<'a>(to: &To, frame: &'a [u8]) -> Cow<'a, [u8]> {
     let mut sealed = Vec::new();
     let keys = to.keys.as_ref().zip(decode_recv(frame, to.version));

@@ -41,7 +41,7 @@ pub struct PushPool {
     pub metrics: PushMetrics,
     /// Fault injection for tests.
     pub fault: Fault,
-    /// Bug that a test has put back.
+    /// Fixed bug that a test has enabled again.
     pub bug: Option<Bug>,
     /// Number of ticks so far.
     pub ticks: u64,
@@ -69,7 +69,7 @@ impl Decisions for PushPool {
         self.push.table(table);
         let changed = !table.same_owners(before, pool);
         if !table.is_moving(pool) && (changed || before.is_moving(pool)) {
-            // Drop the sessions of buckets that have moved away, or whose move to this worker was called off.
+            // Drop the sessions of buckets that have moved away, or whose move to this worker was cancelled.
             self.push.keep(|uid| table.owner(pool, Bucket::of(uid)).is_none_or(|owner| owner == self.me.place()));
         }
     }
@@ -91,7 +91,8 @@ impl Decisions for PushPool {
         self.push.done(tokens, &mut self.links);
     }
 
-    /// UNTIL 0.4: remove it. A gateway whose upgrade was taken back knows no frames for many connections. It gets one for each.
+    /// UNTIL 0.4: remove this method. A gateway whose upgrade was rolled back does not support one frame for many connections. So send the frame
+    /// again, once for each connection.
     fn lost(&mut self, lost: Vec<Lost>) {
         for Lost { kind, body, token, .. } in lost {
             let is_unknown = kind == Kind::FrameOut && !self.links.gateways.knows(kind);
@@ -106,7 +107,7 @@ impl Decisions for PushPool {
     }
 
     fn poisoned(&mut self, item: &Poisoned) {
-        // Two gateways died of this frame. Its Deliver continues without it.
+        // This frame has crashed two gateways. Its Deliver continues without it.
         self.push.done(&[item.token], &mut self.links);
     }
 
@@ -158,7 +159,7 @@ impl Decisions for PushPool {
         self.push.is_idle() && self.links.gateways.owed() == 0
     }
 
-    /// Writes confirmed commands. Reports all missed messages now, because the next life does not know them.
+    /// Writes confirmed commands. Reports all missed messages now, because the next process does not know them.
     async fn finish(&mut self) {
         let after_all = Now { mono_ms: u64::MAX, ..now() };
         if self.push.tell_missed(after_all, &mut self.links) {
@@ -170,7 +171,7 @@ impl Decisions for PushPool {
         }
         let unwritten = write(self.cluster.clone(), self.push.confirmed.take()).await;
         if !unwritten.is_empty() {
-            tracing::warn!(positions = unwritten.len(), "confirmed commands are not noted: they come to their users again");
+            tracing::warn!(positions = unwritten.len(), "confirmations of commands are not saved: users will get these commands again");
         }
     }
 }
@@ -178,10 +179,10 @@ impl Decisions for PushPool {
 /// Writes positions. Returns those that could not be written.
 async fn write(cluster: ClusterData, confirmed: Unwritten) -> Unwritten {
     let mut unwritten = Vec::new();
-    // A cluster without conversations has no positions.
+    // A cluster that does not support conversations yet cannot store positions.
     for part in confirmed.chunks(PROPOSE_COMMANDS_MAX).filter(|_| cluster.features() >= CONVERSATIONS) {
         if let Err(err) = cluster.propose(part.iter().map(commands::change).collect()).await {
-            tracing::debug!(%err, "confirmed commands are not noted yet");
+            tracing::debug!(%err, "confirmations of commands are not saved yet");
             unwritten.extend_from_slice(part);
         }
     }

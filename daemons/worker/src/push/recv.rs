@@ -75,12 +75,13 @@ impl<'a> Common<'a> {
         self.deliver.sender_conn == Deliver::GROWS
     }
 
-    /// True when the message has its whole text now. Clients that know EVENTs have got it before.
+    /// True when the message has its whole text now. Clients that support EVENTs got the message at the start of the stream.
     pub fn has_grown(&self) -> bool {
         self.deliver.sender_conn == Deliver::GROWN
     }
 
-    /// True when this connection gets no copy: it sent the message, or gets it at another time.
+    /// True when this connection gets no copy from this Deliver. The sender's connection gets none. A streamed message goes to clients with EVENTs at
+    /// its start, and to all other clients at its end.
     #[must_use]
     pub fn skips(&self, conn: &Conn) -> bool {
         if self.grows() || self.has_grown() {
@@ -103,7 +104,7 @@ impl<'a> Common<'a> {
     /// The message does not fit into a frame of this connection's version.
     pub fn encode(&self, view: View, conn: &Conn, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let m = &self.deliver.message;
-        // JSON-RPC connections are never encrypted. Only a binary connection without encryption must be told so.
+        // Only a binary connection without keys needs the flag "not encrypted". JSON-RPC payloads are never encrypted, so they need no flag.
         let setting = Setting::for_recv(self.setting, conn.version, conn.json || conn.keys.is_some());
         let stream = if setting.stream() {
             StreamRef { no: m.stream_no, id: u64::try_from(m.message_id).unwrap_or(0), ..StreamRef::default() }

@@ -39,7 +39,7 @@ pub fn find(mut messages: impl Iterator<Item = Name> + Clone, (id, seq): Name) -
 #[derive(Debug, Clone)]
 struct Entry {
     message: Name,
-    /// Deliver of the message, if the message counts as missed when the connection ends before the RECVACK, or its app is suspended.
+    /// Deliver of the message. Only set if the backend must be notified when the connection ends or its app is suspended before the RECVACK.
     deliver: Option<Bytes>,
     /// The frame, before its payload is encrypted.
     frame: Bytes,
@@ -86,7 +86,7 @@ impl Unacked {
         }
     }
 
-    /// Notes that a message has its whole text now, with which the backend hears of it. `uid` is the user of the connection.
+    /// Replaces the kept Deliver of a streamed message, so that a notice to the backend has the complete text. `uid` is the user of the connection.
     pub fn has_grown(&mut self, id: MessageId, deliver: &[u8], uid: &str) {
         if let Some(entry) = self.entries.iter_mut().find(|entry| entry.message.0 == id && entry.deliver.is_some()) {
             entry.deliver = left::of_one(deliver, uid);
@@ -112,7 +112,7 @@ impl Unacked {
 
     /// Removes the frame that a RECVACK names. Returns its message id, or `None` if no such frame waits.
     pub fn ack(&mut self, named: Name) -> Option<MessageId> {
-        // Clients acknowledge in the order of arrival, so the front is the usual hit.
+        // Clients acknowledge in the order of arrival, so the first entry usually matches.
         let entry = self.entries.remove(find(self.entries.iter().map(|entry| entry.message), named)?)?;
         self.bytes -= entry.frame.len();
         Some(entry.message.0)
@@ -132,7 +132,7 @@ impl Unacked {
                 return false;
             }
             if e.resends == 0 {
-                // Copy the frame. The first one shares its memory with many others and would keep all of it allocated.
+                // Copy the frame. The original is a slice of a large shared buffer, and would keep that whole buffer allocated.
                 e.frame = Bytes::copy_from_slice(&e.frame);
                 e.deliver = e.deliver.as_ref().and_then(|deliver| left::of_one(deliver, uid));
             }

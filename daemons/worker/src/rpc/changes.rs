@@ -29,7 +29,7 @@ impl Changes {
     /// Begins a change of rows of `bucket`.
     ///
     /// # Errors
-    /// Another worker owns the bucket, or soon will. The caller finds it in a later node table.
+    /// Another worker owns the bucket, or soon will. The caller finds the new owner in a later node table.
     pub fn begin(&self, table: &TableWatch, me: InstanceName, bucket: Bucket) -> Result<Change, Status> {
         // Count before checking the owner, so that a move waits for every change that has begun.
         *self.open.lock().entry(bucket).or_default() += 1;

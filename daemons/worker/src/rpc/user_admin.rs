@@ -31,7 +31,7 @@ use crate::user::pool::Ask;
 
 /// Status of a successful call.
 const OK: u32 = 200;
-/// Device flags for which -1 stands in a quit request.
+/// Device flags that a quit request with the flag -1 applies to.
 const QUIT_ALL: [DeviceFlag; 3] = [DeviceFlag(0), DeviceFlag(1), DeviceFlag(2)];
 
 #[derive(Debug, Clone)]

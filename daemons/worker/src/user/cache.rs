@@ -35,7 +35,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// Session of a connection that is only known by the report of its end.
+    /// Session of a connection about which this worker knows only that it has closed.
     pub fn gone(closed: &item::Closed<'_>, gateway: Life) -> Self {
         Self {
             conn: closed.conn,
@@ -100,7 +100,7 @@ impl Presence {
         Some(session)
     }
 
-    /// Removes and returns the sessions that `void` ends.
+    /// Removes and returns the sessions of the gateway processes that `void` selects.
     pub fn void(&mut self, void: Void) -> Vec<Session> {
         let hit = self.conns.values().filter(|s| void.hits(s.gateway));
         let conns: Vec<ConnId> = hit.map(|s| s.conn).collect();
@@ -241,7 +241,7 @@ impl Default for Rows {
 }
 
 impl Rows {
-    /// Info as it holds at `now_ms`, if it is cached. Unit: ms since 1970.
+    /// Cached info of a user, without bans that have expired at `now_ms`. Unit: ms since 1970.
     pub fn info(&mut self, uid: &str, now_ms: i64) -> Option<Info> {
         self.infos.get(uid).map(|stored| stored.at(now_ms))
     }
@@ -261,7 +261,7 @@ impl Rows {
         self.versions.of(uid)
     }
 
-    /// Caches a queried row, unless it has changed since the query. Then returns false, and the row must be queried again.
+    /// Caches a queried row, unless it has changed since the query. In that case it returns false, and the row must be queried again.
     ///
     /// # Errors
     /// The stored bytes are not a valid row.

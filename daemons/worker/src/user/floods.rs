@@ -1,14 +1,14 @@
-//! Limits the messages per second that a user may send over all connections together (`limits.messagesPerSecond`). Pure.
+//! Limits the messages per second that a user may send over all connections together (`limits.messagesPerSecond`). No I/O, no clocks.
 //!
 //! Each user has one number: the time until which past messages have used up the allowance (generic cell rate algorithm). Each message moves this
-//! time forward: with a limit of 10 per second, by 100 ms. A message that would move it further ahead of now than one burst is refused, and does not
-//! change it.
+//! time forward: with a limit of 10 per second, by 100 ms. If this time would then be more than one burst in the future, the message is refused and
+//! the time stays unchanged.
 
 use std::time::Duration;
 
 use hashbrown::HashMap;
 
-/// A user may send as many messages at once as the limit allows in this time. A client that was offline sends everything that has waited.
+/// Size of a burst: a user may send the allowance for this much time at once. This is for clients that were offline and then send their whole queue.
 const BURST: Duration = Duration::from_secs(5);
 /// Smallest burst, for low limits. Unit: messages.
 const BURST_MESSAGES_MIN: u64 = 20;

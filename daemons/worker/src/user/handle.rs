@@ -35,7 +35,7 @@ pub trait Out {
     fn settle(&mut self, origin: Origin);
     /// Sends a CONNACK to the gateway of the connection. `done` is settled when the gateway has received it.
     fn connack(&mut self, x: &item::Connack<'_>, done: Origin);
-    /// Tells the backend that a connection came or went. `done` is settled only when the backend has this notice, or when it is stored.
+    /// Notifies the backend that a connection was opened or closed. `done` is settled only when the backend has this notice, or when it is stored.
     /// Everything else that `done` waits for must be finished too.
     fn presence(&mut self, change: Change<'_>, done: Option<Origin>, now: Now);
     /// Notes a connection that a gateway reports. The connection may be new here. Its end will be reported to the backend, too.
@@ -53,14 +53,14 @@ pub trait Out {
     fn lookup(&mut self, load: usize, queries: Vec<pb::Query>);
 }
 
-/// A connection of a user came or went.
+/// A connection of a user was opened or closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Change<'a> {
     pub conn: ConnId,
     pub uid: &'a Arc<str>,
     /// Device class.
     pub flag: DeviceFlag,
-    /// True if the connection came, false if it went.
+    /// True if the connection was opened, false if it was closed.
     pub online: bool,
     /// Number of the user's connections with this device class, and of all connections, after the change.
     pub left: (u32, u32),
@@ -229,7 +229,7 @@ impl Users {
         }
     }
 
-    /// Reports that a connection came or went. [`Presence`] already has the change.
+    /// Reports that a connection was opened or closed. [`Presence`] must be updated before this call.
     pub(super) fn tell(&self, session: &Session, online: bool, done: Option<Origin>, now: Now, out: &mut impl Out) {
         let (uid, flag) = (&session.uid, session.flag);
         let count = |all: bool| u32::try_from(self.presence.of(uid).filter(|s| all || s.flag == flag).count()).unwrap_or(u32::MAX);
@@ -407,7 +407,7 @@ impl Users {
             flags: s.flags,
             setting: s.setting,
             expire: s.expire,
-            // Clients with JSON have no counter, and 0 marks messages of the HTTP API.
+            // JSON clients send no `client_seq`. Use 1 for them, because 0 marks messages of the HTTP API.
             client_seq: s.client_seq.max(1),
             from_uid: s.uid,
             client_msg_no: s.client_msg_no,

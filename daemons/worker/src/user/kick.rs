@@ -25,8 +25,8 @@ pub const OTHER_DEVICE: &str = "login in other device";
 /// Text of the DISCONNECT when a token of level master is set.
 pub const NEW_TOKEN: &str = "账号在其他设备上登录";
 
-/// Kick that a new login of `level` on `new_device` causes for a connection of `old_device`; `None`: that connection stays. Both have the same
-/// uid and device flag.
+/// Decides how a new login on `new_device` with `level` kicks an existing connection on `old_device`. Both have the same uid and device flag. `None`:
+/// the existing connection stays open.
 pub fn by_login(level: DeviceLevel, new_device: &str, old_device: &str) -> Option<Order> {
     match (level == DeviceLevel::MASTER, new_device == old_device) {
         (true, false) => Some(told(OTHER_DEVICE, LogoutCause::OtherDevice)),

@@ -16,7 +16,7 @@ pub struct Rules {
     pub token_auth_on: bool,
     /// Uid of the manager account.
     pub manager_uid: Box<str>,
-    /// Token of the manager account; empty: it is a user like others. Never logged.
+    /// Token of the manager account; if empty, that account is treated like any other user. Never logged.
     pub manager_token: Box<str>,
     /// Keys with which the backend signs tokens.
     pub token_keys: TokenKeys,
@@ -54,7 +54,7 @@ pub fn proof(rules: &Rules, uid: &str) -> Proof {
     }
 }
 
-/// Checks 1 to 4. Returns the level. `device` is the stored row of (uid, flag), for [`Proof::Token`].
+/// Checks uid, token and ban (checks 1 to 4 of §8.3). Returns the device level. `device` is the stored row of (uid, flag), for [`Proof::Token`].
 ///
 /// # Errors
 /// Reason 2 for a wrong uid or token, 19 for a banned user.
@@ -79,8 +79,8 @@ pub fn admit(
     if info.ban { Err(Reason::BAN) } else { Ok(level) }
 }
 
-/// Level that the token of a login gives; `None` if the token is not valid. The stored level goes first, because a backend may store tokens that it
-/// signs. Time: ms since 1970.
+/// Level that the token of a login gives; `None` if the token is not valid. If a token is both stored and signed, the stored level wins. Time: ms
+/// since 1970.
 fn level(rules: &Rules, c: &Connect<'_>, device: Option<&Device>, now_ms: i64) -> Option<DeviceLevel> {
     let login = Login { uid: c.uid, flag: c.device_flag, quit_ms: device.map_or(0, |device| device.quit_ms), now_ms };
     let stored = device.filter(|d| !c.token.is_empty() && same(c.token, &d.token)).map(|d| d.level);
@@ -113,7 +113,7 @@ pub struct Keys {
     pub salt: String,
 }
 
-/// Check 5: agrees on session keys.
+/// Negotiates the session keys (check 5 of §8.3).
 ///
 /// # Errors
 /// Reason 21 for an empty key, 2 for an unusable one, 15 if there are no random numbers.
@@ -205,7 +205,7 @@ mod tests {
             assert_eq!(refused, Err(Cause::SignedToken));
         }
         assert_eq!(admit(&rules, Proof::Token, &connect("ann", "other"), Some(&quit(1)), Info::default(), 0), Ok(DeviceLevel::MASTER));
-        // A token that is stored, too, has the stored level.
+        // If a signed token is also stored, the stored level wins.
         let both = Device { level: DeviceLevel::SLAVE, ..stored(SIGNED) };
         assert_eq!(try_at("ann", Some(&both), 0), Ok(DeviceLevel::SLAVE));
     }

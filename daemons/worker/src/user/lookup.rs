@@ -1,4 +1,4 @@
-//! Queries of the user pool to the cluster, and what follows from the answers.
+//! Sends the queries of the user pool to the cluster, and handles the answers.
 
 use wk_link::Kind;
 use wk_link::item::{self, Body as _};
@@ -47,7 +47,7 @@ impl Users {
         self.lookups.want(Asked { uid: s.uid.into(), what: What::Stored(origin), version: 0 }, query);
     }
 
-    /// Sends all queries of a drain in one request.
+    /// Sends all collected queries in one request.
     pub fn flush(&mut self, out: &mut impl Out) {
         if let Some((load, queries)) = self.lookups.request(usize::MAX) {
             out.lookup(load, queries);
@@ -109,7 +109,7 @@ impl Users {
         }
     }
 
-    /// Answers everything that waits for rows of a uid with reason 15, because they cannot be read.
+    /// Called when the rows of a uid cannot be read. Refuses the CONNECTs and SENDs that wait for them, with reason 15.
     fn fail(&mut self, asked: &Asked, now: Now, out: &mut impl Out) {
         let Some(queue) = self.queues.remove(&*asked.uid) else { return };
         for work in queue.works {

@@ -1,5 +1,5 @@
-//! Tells the backend which users come and go, in order. A new connection is reported only after the [`Roll`] has written it to disk. It is removed
-//! from the roll when the backend has the report of its end, or when that report is stored.
+//! Tells the backend which users go online or offline, in order. A new connection is reported only after the [`Roll`] has written it to disk. The
+//! roll is the file of reported connections. A connection is removed from it when the report of its end has reached the backend or is stored.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::roll::{Roll, Seen};
 use crate::notices::Notices;
 use crate::origin::{Now, Origin};
 
-/// Top bit in the token of a report about an end. All other tokens are origins.
+/// Top bit of a token, set for reports of closed connections. All other tokens encode an [`Origin`].
 const END: u64 = 1 << 63;
 
 /// Report that has not been sent yet.
@@ -23,7 +23,7 @@ struct Held {
     seen: Seen,
     online: bool,
     left: (u32, u32),
-    /// The report is sent when this number of changes of the roll is on disk.
+    /// The report is sent when [`Roll::written`] has reached this number.
     after: u64,
     token: u64,
 }
@@ -35,7 +35,7 @@ pub struct News {
     /// Connections that were reported to the backend.
     pub roll: Roll,
     held: VecDeque<Held>,
-    /// Reports of ends in flight, each with the item that waits for it.
+    /// Reports of closed connections that are in flight, each with the item that waits for it.
     ends: Slab<(ConnId, Option<Origin>)>,
 }
 
@@ -44,7 +44,7 @@ impl News {
         Self { notices, roll, held: VecDeque::new(), ends: Slab::new() }
     }
 
-    /// Queues the report of a connection that came or went. [`News::done`] returns `done` when the backend has it.
+    /// Queues the report of a connection that was opened or closed. When the backend has the report, [`News::done`] returns the item `done`.
     pub fn tell(&mut self, change: Change<'_>, done: Option<Origin>) {
         let Change { conn, uid, flag, online, left } = change;
         let (after, token) = if online {
@@ -81,7 +81,7 @@ impl News {
         self.notices.tick(now.mono_ms);
     }
 
-    /// Number of reports that are neither with the backend nor stored, plus one if a write is in progress.
+    /// Number of reports that have not reached the backend and are not stored, plus one if a write is in progress.
     pub fn owed(&self) -> usize {
         self.held.len() + self.notices.owed() + usize::from(self.roll.is_writing())
     }

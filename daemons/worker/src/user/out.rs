@@ -20,9 +20,9 @@ pub struct Links {
     pub gateways: LinkSet,
     /// To the channel workers.
     pub channels: LinkSet,
-    /// Senders whose items are settled.
+    /// Processes that send items to this worker.
     pub peers: Peers,
-    /// Reports to the backend; `None` if it does not want to know which users come and go.
+    /// Reports to the backend; `None` if it does not want to know which users go online or offline.
     pub news: Option<News>,
     /// Items that need several confirmations, with the number still missing.
     more: HashMap<Origin, u32>,
@@ -52,7 +52,7 @@ impl Links {
         }
     }
 
-    /// Sends the reports that may go to the backend now.
+    /// Sends the reports for the backend that are ready.
     pub fn flush(&mut self, now: Now) {
         if let Some(news) = &mut self.news {
             news.flush(&mut self.encoder, now);

@@ -1,6 +1,6 @@
-//! Connections that this worker reported to the backend before a restart. If no gateway has such a connection any more, it ended while the worker
-//! was not running. Its end is reported to the backend before a new connection is accepted. So a user who is back is not reported offline after the
-//! new login.
+//! Connections that this worker reported to the backend before a restart. If no gateway has such a connection any more, it ended while the worker was
+//! not running. Its end is reported to the backend before a new connection is accepted. So a user who has reconnected is not reported offline after
+//! the new login.
 
 use hashbrown::HashSet;
 use wk_link::item::Closed;
@@ -46,7 +46,7 @@ impl Users {
         }
     }
 
-    /// Reports the connections that are over, once the sessions of every live gateway are known.
+    /// Reports the connections that have ended, once the sessions of every live gateway are known.
     pub(super) fn end_past(&mut self, now: Now, out: &mut impl Out) {
         if self.past.seen.is_empty() || !self.gateways.complete() {
             return;

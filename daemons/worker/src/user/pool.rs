@@ -1,4 +1,4 @@
-//! Connects the decisions of [`Users`] to the event loop of the pool. The lookups of a drain leave in one request.
+//! Connects the decisions of [`Users`] to the event loop of the pool. The lookups from one round of the loop are sent in one request.
 
 use std::io;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ pub enum Ask {
 pub enum Reply {
     /// Number of a lookup, and its answers.
     Loaded(usize, Option<Vec<pb::Answer>>),
-    /// Result of a write of the roll.
+    /// Result of a write to the file of reported connections.
     Wrote(io::Result<()>),
 }
 
@@ -175,12 +175,12 @@ impl Decisions for UserPool {
         self.links.owed() == 0 && self.users.waiting() == 0
     }
 
-    /// Writes the last changes of the roll.
+    /// Writes the last changes to the file of reported connections.
     async fn finish(&mut self) {
         if let Some(write) = self.links.news.as_mut().and_then(|news| news.roll.write())
             && let Err(err) = on_disk(write).await
         {
-            tracing::warn!(%err, "backends may hear of the end of connections twice");
+            tracing::warn!(%err, "the file of connections was not written: backends may get offline events twice");
         }
     }
 }
@@ -217,7 +217,7 @@ async fn lookup(cluster: &ClusterData, queries: &[pb::Query]) -> Option<Vec<pb::
     let mut answers = Vec::with_capacity(queries.len());
     for part in queries.chunks(LOOKUP_QUERIES_MAX) {
         let part = cluster.lookup(part.to_vec()).await;
-        answers.extend(part.inspect_err(|err| tracing::debug!(%err, "lookup failed, it is made again")).ok()?);
+        answers.extend(part.inspect_err(|err| tracing::debug!(%err, "lookup failed and will be retried")).ok()?);
     }
     Some(answers)
 }

@@ -1,9 +1,9 @@
 //! File of the connections that were reported to backends. When a gateway and this worker crash together, only this file shows which connections
 //! still have to be reported as ended.
 //!
-//! `<data>/online/<instance>` begins with a header. Then come frames: length, CRC-32, and changes in the order in which they happened. A frame
-//! that a crash has cut off ends the file. The file is rewritten at each start, after a failure, and when most of its entries are outdated.
-//! Sample: `testdata/online`.
+//! `<data>/online/<instance>` begins with a header. Then come frames: length, CRC-32, and changes in the order in which they happened. Reading stops
+//! at a frame that a crash has truncated. The file is rewritten at each start, after a failure, and when most of its entries are outdated. Sample:
+//! `testdata/online`.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -39,11 +39,11 @@ pub struct Seen {
 pub struct Roll {
     path: Arc<PathBuf>,
     there: HashMap<ConnId, (DeviceFlag, Arc<str>)>,
-    /// Encoded changes that no write has taken.
+    /// Encoded changes that wait for the next write.
     changes: BytesMut,
     /// Number of changes in the file.
     in_file: usize,
-    /// Numbers of changes: so far, on disk, and on disk after the write in progress.
+    /// Counters of changes. `noted`: all so far. `written`: those on disk. `writing`: those on disk once the current write has finished.
     noted: u64,
     written: u64,
     writing: Option<u64>,
@@ -66,7 +66,7 @@ impl Roll {
             Ok(bytes) => read(&bytes),
             Err(err) if err.kind() == io::ErrorKind::NotFound => HashMap::new(),
             Err(err) => {
-                tracing::warn!(%err, path = %path.display(), "backends may not hear of connections that ended with an earlier process");
+                tracing::warn!(%err, path = %path.display(), "cannot read the file of connections: backends may miss offline events");
                 HashMap::new()
             }
         };
@@ -130,7 +130,7 @@ impl Roll {
         if let Err(err) = outcome {
             self.anew = true;
             if let Some(suppressed) = FAILURES.pass() {
-                tracing::warn!(%err, path = %self.path.display(), suppressed, "connections are not noted: backends may miss their ends");
+                tracing::warn!(%err, path = %self.path.display(), suppressed, "cannot save connections: backends may miss offline events");
             }
         }
     }
@@ -170,7 +170,7 @@ fn frame(changes: &[u8]) -> Vec<u8> {
     [&len.to_le_bytes(), &crc32fast::hash(changes).to_le_bytes(), changes].concat()
 }
 
-/// Connections in the file, after all complete frames.
+/// Applies all complete frames of the file, and returns the connections that remain.
 fn read(bytes: &[u8]) -> HashMap<ConnId, (DeviceFlag, Arc<str>)> {
     let mut there = HashMap::new();
     let Some(mut rest) = bytes.strip_prefix(HEAD).map(Reader::new) else { return there };

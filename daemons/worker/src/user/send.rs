@@ -11,8 +11,8 @@ use super::cache::Info;
 /// Checks a SEND and writes its plaintext to `plain`.
 ///
 /// # Errors
-/// Reason 25 for a muted sender, 11 for a user of the chat demo who writes to others, 16 for an illegal channel id, 9 for a payload that cannot
-/// be decrypted.
+/// Reason 25 for a muted sender, 11 for a user of the chat demo who writes to a channel outside the demo session, 16 for an illegal channel id, 9 for
+/// a payload that cannot be decrypted.
 pub fn open(s: &item::Send<'_>, keys: Option<&SessionKeys>, info: Info, plain: &mut Vec<u8>) -> Result<(), Reason> {
     plain.clear();
     if info.send_ban {

@@ -28,11 +28,11 @@ type Row = (Key, Vec<u64>, Vec<u64>, Vec<String>);
 #[derive(Default)]
 pub(crate) struct State {
     pub(crate) rows: BTreeMap<(i32, String, u32), Vec<u8>>,
-    /// (list, channel id, type) → members.
+    /// Members, by list, channel id and channel type.
     pub(crate) lists: BTreeMap<(i32, String, u32), BTreeSet<String>>,
     /// Rows of each channel in order.
     pub(crate) log: BTreeMap<Key, Vec<(i64, Vec<u8>)>>,
-    /// (group, index) → what the entry stored.
+    /// Journal entries, by group and index.
     pub(crate) journal: BTreeMap<(u32, u64), Row>,
     pub(crate) applied: [u64; GROUPS],
     pub(crate) cursors: BTreeMap<(String, u32, u32), u64>,
@@ -41,7 +41,7 @@ pub(crate) struct State {
     pub(crate) swallow_appends: bool,
     /// Features of the cluster.
     pub(crate) features: u32,
-    /// Payloads that backends write while others edit the same message, each before one of their edits.
+    /// Payloads of competing edits by a backend. Before each requested edit, one of them is written to the same message.
     pub(crate) rivals: Vec<&'static [u8]>,
     /// Edits that were stored.
     pub(crate) edits: usize,

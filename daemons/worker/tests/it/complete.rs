@@ -1,4 +1,4 @@
-//! The text of a stream that ends is written into its message once, whatever happens at the same time.
+//! Tests that the text of an ending stream is written into its message once, also with repeated ends and concurrent edits.
 
 use std::sync::Arc;
 
@@ -64,13 +64,13 @@ async fn begun_in(id: &str, kind: u32, payload: &[u8]) -> Bench {
         cluster.log.insert((id.into(), kind), vec![(7, encode_message(&message).to_vec())]);
         cluster.rows.insert((pb::Table::Stream.into(), "no".into(), 0), prost::Message::encode_to_vec(&row));
     }
-    // The first reply has the features of the cluster.
+    // The client learns the feature level of the cluster from the first reply.
     data.lookup(Vec::new()).await.unwrap();
     Bench { channel, cluster, data, _table: table, _dir: dir }
 }
 
 impl Bench {
-    /// Ends a stream with this text. Returns id and version of the message that clients are told.
+    /// Ends a stream with this text. Returns the message id and version in the edit notice for clients.
     async fn end_of(&self, client_msg_no: &str, text: &str) -> Option<(i64, u32)> {
         let of = pb::EventsOf { channel: Some(self.channel.clone()), client_msg_no: client_msg_no.into() };
         let grown = complete(&self.data, &Ending { of, text: text.into() }).await.unwrap()?;

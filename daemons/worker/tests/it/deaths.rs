@@ -1,4 +1,4 @@
-//! Workers that crash and start again, and drains.
+//! Tests workers that crash or stop gracefully, and then start again.
 
 use wk_link::ring::Window;
 use wk_types::{ChannelType, Pool, Reason};
@@ -15,7 +15,8 @@ async fn start() -> (Node, Client, Client) {
     (node, u1, u2)
 }
 
-/// All of `1..=last` are answered with success, stored once in order, and received at least once, first times in order.
+/// Checks that all messages `1..=last` are acknowledged, stored once and in order, and received at least once. Their first deliveries must be in
+/// order.
 async fn all_arrive(node: &Node, to: &Client, last: i64) {
     for id in 1..=last {
         assert_eq!(node.gateway.ack(id).await, Ack { stored_id: id, seq: u64::try_from(id).unwrap(), reason: Reason::SUCCESS });

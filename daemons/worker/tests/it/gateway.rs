@@ -127,7 +127,7 @@ impl Gateway {
         Self { state, users, pushes }
     }
 
-    /// CONNECT; the reason of the CONNACK, and the client on success.
+    /// Sends a CONNECT. Returns the client, or the reason of the CONNACK if the login is refused.
     pub(crate) async fn login(&self, counter: u64, uid: &str, device: &str, token: &str) -> Result<Client, Reason> {
         let conn = ConnId::new(NodeId(1), 0, counter);
         let pair = KeyPair::generate().unwrap();
@@ -177,7 +177,7 @@ impl Gateway {
         Ok(Client { conn, uid: uid.to_owned(), keys })
     }
 
-    /// SEND, encrypted as a client does.
+    /// Sends a SEND, encrypted as a client would encrypt it.
     pub(crate) fn send(&self, client: &Client, id: i64, to: (&str, ChannelType), flags: u8, payload: &[u8]) {
         let (channel, kind) = to;
         let mut wire = Vec::new();

@@ -39,7 +39,7 @@ struct Sink {
     delivers: Vec<(i64, u64, Vec<String>, Keep, u64)>,
     /// Each Deliver with its push worker.
     bodies: Vec<(Place, Bytes)>,
-    /// Connection that each Deliver leaves out.
+    /// Sender's connection in each Deliver. It gets no copy.
     senders: Vec<ConnId>,
     /// Channel of each Deliver, and its id as the sender wrote it.
     named: Vec<(String, String)>,
@@ -252,7 +252,7 @@ impl Bench {
         self
     }
 
-    /// Sends a message that `change` has adapted.
+    /// Sends a message after `change` has modified it.
     fn channel_send<'a>(&mut self, id: i64, to: To<'a>, from: &'a str, change: impl FnOnce(&mut ChannelSend<'a>)) {
         self.position += 1;
         let body = self.item(id, to, from, change);

@@ -1,8 +1,8 @@
 //! Writes the whole text of a stream into its message, so that phones, lists of conversations and searches have it
 //! (`docs/protocol/semantics.md` §13.7).
 //!
-//! INVARIANT: the text is written before the end of the stream is stored. After a crash the end is handled again, and the text with it. A message
-//! that somebody else has edited keeps that text.
+//! INVARIANT: the text is written before the end of the stream is stored. After a crash, the end is handled again, which also writes the text again.
+//! If somebody else has edited the message, that edit is not overwritten.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -20,7 +20,7 @@ use wk_types::limits::PAYLOAD_BYTES_MAX;
 use wk_types::{ChannelType, MessageId, MessageSeq};
 use wk_wire::{Flags, Setting};
 
-/// Attempts to edit a message while others edit it too.
+/// Maximum number of attempts to edit a message that others are editing at the same time.
 const ATTEMPTS: usize = 4;
 /// Request id of these edits. It distinguishes them from edits of backends.
 const REQUEST_ID: &str = "stream.end";
@@ -115,7 +115,7 @@ async fn write(cluster: &ClusterData, Ending { of, text }: &Ending) -> Result<Op
     Ok(None)
 }
 
-/// Id and sequence of the message that `/message/send` has begun as this stream. `None`: there is none.
+/// Id and sequence of the message with which `/message/send` started this stream. `None`: there is none.
 async fn message_of(cluster: &ClusterData, of: &pb::EventsOf) -> Result<Option<(MessageId, u64)>, CallError> {
     let row = lookup(cluster, Of::Row(pb::StreamRow::key(&of.client_msg_no))).await?;
     let row = row.value.and_then(|value| pb::StreamRow::decode(&*value).ok());
@@ -123,7 +123,7 @@ async fn message_of(cluster: &ClusterData, of: &pb::EventsOf) -> Result<Option<(
     if row.channel != of.channel {
         return message_by_number(cluster, of).await;
     }
-    // The index by id only has messages without a client number.
+    // Search by client number, because the index by id contains only messages without one.
     let pb::StreamRow { channel, from_uid, message_id } = row;
     let key = pb::StoredKey { channel, message_id, from_uid, client_msg_no: of.client_msg_no.clone(), payload: None };
     let seq = lookup(cluster, Of::Stored(key)).await?.number;
@@ -161,14 +161,15 @@ fn notice(of: &pb::EventsOf, message_id: MessageId, message_seq: u64, reply: &pb
     })
 }
 
-/// Payload with this text as its `content`, and otherwise unchanged. `None`: there is no text, no place for it, or the result is too large.
+/// Payload with this text as its `content`, and otherwise unchanged. `None`: the text is empty, the payload has no string `content`, or the result is
+/// too large.
 fn with_text(payload: &[u8], text: &str) -> Option<Vec<u8>> {
     let (before, after) = around_text(payload).filter(|_| !text.is_empty())?;
     let payload = format!("{before}{}{after}", Value::from(text));
     (payload.len() <= PAYLOAD_BYTES_MAX).then(|| payload.into_bytes())
 }
 
-/// Parts of a payload before and after the text of its `content`. `None`: it is no JSON object with a text there.
+/// Parts of a payload before and after the text of its `content`. `None`: the payload is not a JSON object whose `content` is a string.
 fn around_text(payload: &[u8]) -> Option<(&str, &str)> {
     #[derive(Deserialize)]
     struct Shown<'a> {

@@ -29,14 +29,14 @@ pub trait Out {
     fn done(&mut self, api: Sender, x: &EventDone<'_>);
     /// Sends an event to all receivers of the channel, behind the messages that are being distributed.
     fn push(&mut self, channel: &ChannelKey, x: &EventOut<'_>);
-    /// Reads the stored state of these streams. [`Streams::loaded`] gets it.
+    /// Reads the stored state of these streams. The result is passed to [`Streams::loaded`].
     fn load(&mut self, streams: Vec<(usize, pb::EventsOf)>);
     /// Writes the text of an ending stream into its message. [`Streams::completed`] gets the result.
     fn complete(&mut self, stream: usize, ending: Ending);
     /// Sends one save request to the cluster. [`Streams::saved`] gets the result.
     fn save(&mut self, request: usize, commands: Vec<pb::Command>);
-    /// Sends a stream message with its complete text to the clients that have not got it yet, and notifies the others of the edit. `named`: the
-    /// channel as the backend named it, if that cannot be derived. Settles the item when the clients have the message.
+    /// Sends a stream message with its complete text to the clients that have not got it yet, and notifies the others of the edit. `named` is the
+    /// channel id as the backend wrote it, if it cannot be derived from the internal id. Settles the item when the clients have the message.
     fn grown(&mut self, channel: &ChannelKey, named: &str, x: Grown, origin: Origin);
 }
 
@@ -143,7 +143,7 @@ impl Streams {
         self.touch(index);
     }
 
-    /// Returns the place of an event's stream. Creates the stream if it is new; `None`: there is no room.
+    /// Returns the index of an event's stream. Creates the stream if it is new; `None`: there is no room.
     fn session(&mut self, event: &Event<'_>, now: Now) -> Option<usize> {
         let channel_id = event.channel_id;
         let channel_type = event.channel_type;
@@ -172,7 +172,7 @@ impl Streams {
         }
     }
 
-    /// Processes all streams that changed in a drain.
+    /// Processes all streams that changed since the last flush.
     pub fn flush(&mut self, now: Now, out: &mut impl Out) {
         let mut loads = Vec::new();
         while let Some(index) = self.touched.pop() {
@@ -248,7 +248,7 @@ impl Streams {
         });
     }
 
-    /// Drops about `count` streams at most, beginning with the least recently used ones.
+    /// Drops the least recently used streams, up to about `count`.
     fn forget_oldest(&mut self, count: usize) {
         let mut used: Vec<u64> = self.sessions.iter().map(|(_, session)| session.used_ms).collect();
         if used.is_empty() {

@@ -24,18 +24,18 @@ pub(super) fn snapshot_text(snapshot: &str) -> Option<String> {
     serde_json::from_str::<Text>(snapshot).ok().filter(|text| text.kind == "text" && !text.text.is_empty()).map(|text| text.text)
 }
 
-/// End of an event key, as its last event describes it.
+/// Fields in the payload of an event that ends one part (*key*) of a stream.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct End {
     /// `snapshot`, as JSON.
     pub snapshot: Option<String>,
-    /// `end_reason`: a number, or a text with one.
+    /// `end_reason`: a number, or a string that contains a number.
     pub reason: u8,
     /// `error`, if it is text.
     pub error: String,
 }
 
-/// Reads the payload of a terminal event. Missing members, and those of another type, stay empty.
+/// Reads the payload of a terminal event. Fields that are missing or have the wrong type stay empty.
 pub(super) fn end(payload: &str) -> End {
     #[derive(Deserialize)]
     struct Members<'a> {
@@ -52,7 +52,7 @@ pub(super) fn end(payload: &str) -> End {
     }
 }
 
-/// COMPAT: numbers wrap at 256, texts stop at 255.
+/// COMPAT: a JSON number is taken modulo 256. A number in a string is capped at 255.
 fn reason(value: &Value) -> u8 {
     match value {
         Value::Number(number) => {
@@ -65,7 +65,7 @@ fn reason(value: &Value) -> u8 {
     }
 }
 
-/// COMPAT: the form in which an ended key keeps a snapshot: without white space, and with members sorted by name.
+/// COMPAT: normalises the snapshot of an ended key: removes white space, and sorts the fields by name.
 pub(super) fn plain(json: &str) -> String {
     serde_json::from_str::<Value>(json).map_or_else(|_| json.to_owned(), |value| value.to_string())
 }

@@ -18,7 +18,7 @@ use crate::channel::out::Links;
 use crate::channel::pool::ChannelPool;
 use crate::origin::{Now, Origin, Sender};
 
-/// Carries out the decisions with links and channels of the pool.
+/// Implements [`Out`] with the links and channels of the pool.
 struct Carrier<'a> {
     links: &'a mut Links,
     channels: &'a mut Channels,
@@ -66,7 +66,7 @@ impl Out for Carrier<'_> {
 
     fn grown(&mut self, channel: &ChannelKey, named: &str, x: Grown, origin: Origin) {
         if let Some(Err(err)) = x.notice.map(|notice| self.channels.edited(notice, self.now)) {
-            tracing::error!(%err, "the news of an edit cannot be read");
+            tracing::error!(%err, "the notice of an edit cannot be decoded");
         }
         let index = self.channels.chans.place(&channel.id, channel.kind, self.now.mono_ms);
         self.channels.push(
@@ -105,7 +105,7 @@ impl ChannelPool {
             Reply::Streams(places, stored) => streams.loaded(places, stored, now),
             Reply::MessageCompleted(stream, grown) => streams.completed(stream, grown, now, &mut Carrier { links, channels, now }),
             Reply::StreamsSaved(request, saved) => streams.saved(request, saved, now, &mut Carrier { links, channels, now }),
-            other => tracing::error!(?other, "no answer about streams"),
+            other => tracing::error!(?other, "unexpected reply: it is not about streams"),
         }
     }
 

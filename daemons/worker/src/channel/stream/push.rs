@@ -13,7 +13,7 @@ struct Data<'a> {
     channel_type: u8,
     from_uid: &'a str,
     message_id: MessageId,
-    /// The id as a text, for programs that would round the number.
+    /// The id as a string, for clients that would round the number.
     #[serde(serialize_with = "text")]
     message_idstr: MessageId,
     event_key: &'a str,
@@ -29,7 +29,7 @@ fn text<S: Serializer>(id: &MessageId, serializer: S) -> Result<S::Ok, S::Error>
     serializer.collect_str(id)
 }
 
-/// JSON text for an event. `row` is the state of its key afterwards.
+/// JSON text for an event. `row` is the state of the event's key after the event was applied.
 pub(super) fn data(event: &Event<'_>, from_uid: &str, message_id: MessageId, row: Option<&EventKey>) -> Vec<u8> {
     let data = Data {
         client_msg_no: event.client_msg_no,
@@ -44,7 +44,7 @@ pub(super) fn data(event: &Event<'_>, from_uid: &str, message_id: MessageId, row
         visibility: event.visibility,
         payload: serde_json::from_str(event.payload).ok(),
     };
-    // Encoding texts and numbers cannot fail.
+    // Encoding strings and numbers cannot fail.
     serde_json::to_vec(&data).unwrap_or_default()
 }
 

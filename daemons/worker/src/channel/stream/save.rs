@@ -25,7 +25,8 @@ pub(super) struct Saves {
     changed: Vec<usize>,
     /// Streams whose save does not wait for a batch.
     due: VecDeque<usize>,
-    /// Streams that end, and whose text is first written into their message. `completing`: number of these writes in flight.
+    /// Streams that are ending. The text of each is written into its message before the stream is saved. `completing`: number of these writes in
+    /// flight.
     ending: VecDeque<usize>,
     completing: usize,
     /// Streams to process again at this time.
@@ -38,7 +39,7 @@ pub(super) struct Saves {
     last_ms: u64,
     /// No save waits for a batch.
     at_once: bool,
-    /// Requests the effect of `at_once` for one period, from the next flush on.
+    /// From the next flush on, act as if `at_once` were set, for one `STREAM_SAVE` period.
     now: bool,
     now_until_ms: u64,
 }
@@ -51,12 +52,13 @@ impl Saves {
 }
 
 impl Streams {
-    /// Sets whether every change is saved at once. On while buckets move, and when this process ends.
+    /// Sets whether every change is saved at once. This is switched on while buckets move.
     pub fn save_at_once(&mut self, on: bool) {
         self.saves.at_once = on;
     }
 
-    /// Saves all changes at once, also those behind a save in flight. The api that would repeat these events may be gone.
+    /// Saves all changes without waiting for a batch, including changes that are queued behind a save in flight. Used when this process stops, and
+    /// when the api that would repeat these events may be gone.
     pub fn save_now(&mut self) {
         self.saves.now = true;
     }
@@ -85,7 +87,7 @@ impl Streams {
         }
     }
 
-    /// Handles the result of such a write. `Ok(None)`: there is no message for which clients wait.
+    /// Handles the result of writing the text of a stream into its message. `Ok(None)`: there is no message for which clients wait.
     pub fn completed(&mut self, index: usize, reply: Result<Option<Grown>, Code>, now: Now, out: &mut impl Out) {
         self.saves.completing -= 1;
         let Some(session) = self.sessions.get_mut(index) else { return };
@@ -185,7 +187,7 @@ impl Streams {
         self.saves.delay(now.mono_ms.saturating_add(pause), index);
     }
 
-    /// Handles a save that was refused for good.
+    /// Handles a save that was refused permanently.
     fn refused(&mut self, index: usize, code: Code, now: Now, out: &mut impl Out) {
         let Some(session) = self.sessions.get_mut(index) else { return };
         session.alone = false;
@@ -203,7 +205,7 @@ impl Streams {
                 self.saves.delay(now.mono_ms.saturating_add(millis(STREAM_SAVE)), index);
             }
             code => {
-                tracing::error!(?code, channel = ?session.channel, "the cluster does not take what a stream has come to");
+                tracing::error!(?code, channel = ?session.channel, "the cluster refuses to store the state of a stream");
                 session.give_up(out);
             }
         }

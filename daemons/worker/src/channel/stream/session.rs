@@ -34,7 +34,7 @@ pub(super) struct Item {
 /// Stored state of a stream.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Stored {
-    /// State that its events have led to.
+    /// State after the stored events.
     pub events: pb::Events,
     /// Channel and sender of the stream, found by its client message number.
     pub stream: Option<pb::StreamRow>,
@@ -105,7 +105,7 @@ pub(super) struct Session {
     pub used_ms: u64,
     /// Its saves are sent alone, because the cluster has refused one together with others.
     pub alone: bool,
-    /// The stream is in the list for the next flush (`touched`), and in that for the next batch of saves (`listed`).
+    /// `touched`: the stream is in the list for the next flush. `listed`: it is in the list for the next batch of saves.
     pub touched: bool,
     pub listed: bool,
 }
@@ -174,7 +174,7 @@ impl Session {
         !self.queue.is_empty()
     }
 
-    /// Tells whether there is something to save now; `None`: no. `Some(true)`: the save may wait for the next batch.
+    /// Returns `None` if there is nothing to save now, `Some(true)` if the save may wait for the next batch, and `Some(false)` if it is due at once.
     pub(super) fn wants_save(&self) -> Option<bool> {
         match (&self.committing, self.unsaved.is_empty()) {
             _ if self.saving.as_ref().is_some_and(|saving| saving.sent) => None,
@@ -200,7 +200,8 @@ impl Session {
         self.phase = Phase::Ready;
     }
 
-    /// Starts again from the stored state, because another owner has saved the stream. Events that are missing there are applied again.
+    /// Starts again from the stored state, because another owner has saved the stream. Events that the stored state does not include are applied
+    /// again.
     pub(super) fn reload(&mut self) {
         self.phase = Phase::Unknown;
         self.saving = None;
@@ -264,7 +265,7 @@ impl Session {
                     return out.settle(item.origin);
                 }
             }
-            // The next event may come without a sender. So answer this one only when the stream can be found by its number.
+            // The next event may have only the client message number, and no sender. So delay this answer until the row for that number is stored.
             Ok(Taken::Now) if !self.stream_is_stored => {}
             Ok(Taken::Now) => self.answer(&mut item, &event, out),
         }
@@ -286,7 +287,7 @@ impl Session {
         Ok(())
     }
 
-    /// Sets the sender of a stream that `/message/send` has not begun: it is the sender of the first event.
+    /// If the stream was not started by `/message/send`, takes its sender from the first event.
     fn learn_sender(&mut self, event: &Event<'_>) {
         if !self.stream_is_stored && self.stream.from_uid.is_empty() {
             event.from_uid.clone_into(&mut self.stream.from_uid);

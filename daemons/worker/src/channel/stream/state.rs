@@ -1,6 +1,7 @@
 //! State of one stream after its events: no I/O, no clocks (`docs/protocol/semantics.md` §13.3).
 //!
-//! A delta changes the state at once and is saved later. Any other event creates a [`Next`], which becomes part of the state when it is saved.
+//! A stream has one or more parts, called *keys*. A delta (a piece of text) changes the state at once and is saved later. Any other event creates a
+//! [`Next`], which becomes part of the state when it is saved.
 
 use wk_link::item::{Event, Refused};
 use wk_proto::cluster::v1::{Absorbed, EventKey, EventPiece, EventStatus, Events, EventsChange, EventsOf};
@@ -50,7 +51,7 @@ pub(super) struct Next {
     absorbed: Absorbed,
 }
 
-/// Save as it was sent, with what [`State::saved`] needs.
+/// Save that was sent to the cluster, with the data that [`State::saved`] needs afterwards.
 #[derive(Debug)]
 pub(super) struct Save {
     /// Change for the cluster.
@@ -191,13 +192,13 @@ impl State {
         Ok(Some(Next { row, absorbed: absorbed(api, event) }))
     }
 
-    /// Effect of an event that was saved before, and is the last one of its key.
+    /// Effect of a repeated event that is already saved; `None` if it is not the last event of its key.
     pub(super) fn again(&self, api: Incarnation, event: &Event<'_>) -> Option<Next> {
         let row = self.key(event.key).filter(|row| row.event_id == event.id)?.clone();
         Some(Next { row, absorbed: absorbed(api, event) })
     }
 
-    /// Text that the message shows when `next` ends it; empty if there is none. `None`: `next` does not end it.
+    /// Final text of the message if `next` ends the message, otherwise `None`. The text can be empty.
     pub(super) fn text_after(&self, next: &Next) -> Option<String> {
         let main = self.find(MAIN);
         let row = match &*next.row.key {
@@ -211,7 +212,7 @@ impl State {
         Some(text.unwrap_or_default())
     }
 
-    /// Save of all changes, together with `next`.
+    /// Builds a save with all unsaved changes and with `next`.
     pub(super) fn save(&self, of: EventsOf, writer: Incarnation, next: Option<Next>) -> Save {
         let (mut keys, mut pieces) = (Vec::new(), Vec::new());
         for key in &self.keys {
@@ -289,8 +290,8 @@ fn absorbed(api: Incarnation, event: &Event<'_>) -> Absorbed {
     Absorbed { api, number: event.number, digest: event.digest }
 }
 
-/// Notes the last event of an api. Above [`STREAM_SENDERS`], the oldest api is dropped: it is gone for so long that its events are not repeated
-/// any more.
+/// Notes the last event of an api. With more than [`STREAM_SENDERS`] api processes, the oldest is dropped. It ended long ago, so its events are no
+/// longer repeated.
 fn absorb(all: &mut Vec<Absorbed>, last: Absorbed) {
     match all.last_mut() {
         Some(latest) if latest.api == last.api => *latest = last,

@@ -80,7 +80,7 @@ impl Cluster {
         }
         for mut row in head.keys.drain(..) {
             for number in 0..std::mem::take(&mut row.pieces) {
-                assert!(self.pieces.remove(&(row.key.clone(), number)).is_some(), "a piece that goes is there");
+                assert!(self.pieces.remove(&(row.key.clone(), number)).is_some(), "a piece that is removed must exist");
             }
             self.keys.insert(row.key.clone(), row);
         }
@@ -122,7 +122,7 @@ struct Sink {
     texts: Vec<String>,
     /// Messages that have stopped growing.
     grown: Vec<Grown>,
-    /// The clients do not get them.
+    /// Simulates that clients do not get these messages, so their items are not settled.
     loses: bool,
 }
 
@@ -227,7 +227,7 @@ impl Bench {
         }
     }
 
-    /// The cluster answers the saves that are open. Messages get their text before.
+    /// Writes the pending texts into their messages. Then lets the cluster answer the pending saves.
     fn store(&mut self) {
         self.complete(&Ok(None));
         for (request, commands) in std::mem::take(&mut self.out.saves) {
@@ -311,7 +311,7 @@ fn words_go_out_at_once_and_are_saved_together() {
     assert_eq!((b.cluster.main().text.as_str(), b.cluster.pieces.len()), ("你好", 2));
 
     b.send(event(0, "stream.close", r#"{"end_reason":"3"}"#));
-    assert_eq!((b.out.done.len(), b.out.pushed.len()), (2, 2), "an end counts when it is saved");
+    assert_eq!((b.out.done.len(), b.out.pushed.len()), (2, 2), "an end takes effect only when it is saved");
     b.store();
     assert_eq!(b.out.done[2], (3, None, 1, "closed".into(), "bot".into()));
     assert!(b.out.pushed[2].1.contains(r#""msg_event_seq":1,"stream_status":"closed","payload":{"end_reason":"3"}"#));
@@ -421,7 +421,7 @@ fn a_message_that_waits_for_its_text_holds_up_no_other_stream() {
     assert_eq!((b.out.completing.len(), b.out.saves.len()), (0, 0));
     b.wait(1_000);
     b.complete(&Ok(Some(grown())));
-    // The message outlives a save that fails, and nobody gets it before the end is stored.
+    // The completed message is kept when a save fails, and no client gets it before the end is stored.
     let failed = std::mem::take(&mut b.out.saves);
     b.streams.saved(failed[0].0, Err(Code::NoLeader), b.now, &mut b.out);
     assert_eq!(b.out.grown, []);
@@ -483,8 +483,8 @@ fn what_came_during_a_save_is_saved_behind_it_when_an_api_is_lost() {
     assert_eq!(b.cluster.main().text, "ab");
 }
 
-/// A backend sends one word after the other, and repeats each until it is answered, whatever crashes meanwhile. In the end the text is complete,
-/// no word has reached the clients twice, and events were counted once.
+/// A backend sends one word after the other, and repeats each until it is answered. Workers and apis crash in between. In the end the text is
+/// complete, no word has reached the clients twice, and events were counted once.
 fn run(steps: &[u8], bug: Option<Bug>) -> Result<(), TestCaseError> {
     let mut b = Bench::with(bug);
     let mut expected = String::new();

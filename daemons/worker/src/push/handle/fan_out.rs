@@ -63,7 +63,7 @@ impl Push {
         for uid in deliver.receivers.iter() {
             let conns = self.sessions.of(uid);
             let standing = self.sessions.standing(&conns);
-            // Who is offline for a growing message is reported when it has its text.
+            // For a streamed message, offline receivers are reported later, when its text is complete.
             if hand.tells && !grows && standing != Standing::OnlineMaster && uid != hand.from_uid {
                 absent.push(uid);
             }
@@ -98,8 +98,8 @@ impl Push {
         self.close_one(job, out);
     }
 
-    /// Sends the message to connections that have subscribed to this data channel. Members among them have it already. A repeated Deliver finds
-    /// that all have it.
+    /// Sends the message to connections that have subscribed to this data channel. Connections that already got it, as members or from an earlier
+    /// Deliver, are skipped.
     fn reach_subscribers(&mut self, hand: &Hand<'_>) {
         for index in self.sessions.subscribed(hand.common.named()) {
             if let Some(uid) = self.sessions.at(index).map(|conn| Arc::clone(&conn.uid)) {
@@ -117,7 +117,7 @@ impl Push {
     /// Adds one connection of a receiver to the frames.
     fn reach(&mut self, index: usize, uid: &str, hand: &Hand<'_>) {
         if !self.one(index, uid, hand) {
-            // A client with EVENTs got the message at its beginning, and may not have confirmed it.
+            // A client that supports EVENTs got the message at the start of the stream, and may not have confirmed it.
             if let Some(conn) = self.sessions.at(index).filter(|_| hand.common.has_grown()) {
                 conn.unacked.has_grown(hand.message_id, hand.body, uid);
             }

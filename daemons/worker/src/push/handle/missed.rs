@@ -41,7 +41,8 @@ impl Push {
             }
         }
         for (uid, missed) in found {
-            // If another device of the user is active, it may have the messages. If it does not acknowledge them either, it is found later.
+            // If another device of the user is active, it may have the messages. If that device does not acknowledge them either, a later scan finds
+            // it.
             if !self.has_master(&uid) {
                 self.left.add(&uid, missed.into_iter());
                 self.left.is_asleep(&uid, now.mono_ms);
@@ -55,7 +56,7 @@ impl Push {
         let due = if self.left.is_empty() || !self.gateways.complete() { Vec::new() } else { self.left.due(now.mono_ms) };
         for (uid, missed) in &due {
             let (count, list) = item::Receivers::encode_list([&**uid]);
-            // Who misses a message that still grows is reported when it has its text.
+            // Skip streamed messages that are not complete yet. Their offline receivers are reported when the text is complete.
             let delivers = missed.iter().filter_map(|(_, body)| item::Deliver::decode(body).ok());
             for deliver in delivers.filter(|deliver| deliver.sender_conn != item::Deliver::GROWS) {
                 out.offline(&Common::new(&deliver).offline(item::Receivers::new(count, &list)), 0, now);

@@ -17,7 +17,7 @@ struct Sink {
     settled: Vec<Origin>,
     /// Number of items for gateways.
     items: usize,
-    /// Connection, frame, token of the item. All connections of an item but the last one have 0.
+    /// Connection, frame, token of the item. Only the last connection of an item has the token; the others have 0.
     sent: Vec<(ConnId, Bytes, u64)>,
     resent: Vec<(ConnId, Bytes)>,
     full: Vec<Place>,
@@ -26,7 +26,7 @@ struct Sink {
     received: Vec<String>,
     /// Channel, uids, token.
     offline: Vec<(String, Vec<String>, u64)>,
-    /// Item that would be blamed for a crash now, and the one at the time of each item for a gateway.
+    /// `handling`: the item that would be blamed for a crash now. `blamed`: the value of `handling` each time a frame was sent.
     handling: Option<u64>,
     blamed: Vec<Option<u64>>,
 }
@@ -166,7 +166,7 @@ fn a_message_for_many_is_made_once_for_all_that_need_the_same_bytes() {
     let mut push = push_with(&[], &mut out);
     push.gateways.set_live(BTreeMap::from([(Place::here(0), 1), (Place::here(1), 5)]));
     push.deliver(gateway(1, 5), item(Kind::SnapshotBegin, 0, Bytes::new()), &mut out);
-    // The sender has another device, and one user has an old client, one a browser, and one is at another gateway.
+    // `u1` is the sender on another device, `c` has an old client, `d` uses JSON, and `e` is connected to another gateway.
     let clients = [(0, "u1", 5, false), (0, "a", 5, false), (0, "b", 5, false), (0, "c", 4, false), (0, "d", 5, true), (1, "e", 5, false)];
     for (n, (slot, uid, version, json)) in (1..).zip(clients) {
         let incarnation = if slot == 0 { 1 } else { 5 };
@@ -198,7 +198,7 @@ fn a_message_for_many_is_made_once_for_all_that_need_the_same_bytes() {
     assert_eq!((out.items, out.sent.len()), (5 + 4, 6 + 8));
 }
 
-/// Without such turns, a process with much work looks like one that hangs.
+/// The pool must yield between turns. Otherwise a busy process would look as if it hangs.
 #[test]
 fn much_work_is_done_in_turns() {
     let mut out = Sink::default();
@@ -231,7 +231,7 @@ fn the_backend_hears_who_was_not_there() {
     assert_eq!((channel.as_str(), uids, out.offline.len()), ("g1", vec!["u3".to_owned(), "slave".to_owned()], 0));
     let recvs: Vec<u64> = out.sent.iter().map(|sent| sent.2).collect();
     push.done(&recvs, &mut out);
-    assert_eq!(out.settled, [Origin::new(PeerId(100), 8)], "the notice is not safe yet");
+    assert_eq!(out.settled, [Origin::new(PeerId(100), 8)], "the offline notice is not settled yet");
     push.done(&[token], &mut out);
     assert_eq!(out.settled.len(), 2);
 }
@@ -353,7 +353,7 @@ fn resends_until_the_recvack() {
     push.tick(at(1060), 0, &mut out);
     // Same bytes; the unstored message (flag noPersist) is never repeated.
     assert_eq!(out.resent, [(me, out.sent[0].1.clone())]);
-    // A wrong id, the right one, and the right one again, for which nothing waits any more.
+    // Acknowledge a wrong id, then the right id, then the right id again when no frame waits any more.
     for (id, misnamed) in [(-7, 1), (5, 1), (5, 1)] {
         push.deliver(gateway(0, 1), item(Kind::Receipts, 3, ack(me, id)), &mut out);
         assert_eq!(push.counts.misnamed, misnamed, "{id}");
@@ -447,7 +447,7 @@ fn the_backend_hears_what_a_user_missed_who_stays_away() {
     push.deliver(gateway(0, 1), item(Kind::SessionDown, 0, closed(phone)), &mut out);
     push.tick(at(100), 0, &mut out);
     push.tick(at(99 + LEFT_FOR_MS), 0, &mut out);
-    assert!(out.offline.is_empty(), "he may come back");
+    assert!(out.offline.is_empty(), "the user may reconnect");
     push.tick(at(100 + LEFT_FOR_MS), 0, &mut out);
     push.tick(at(200 + LEFT_FOR_MS), 0, &mut out);
     let missed = ("g1".to_owned(), vec!["u2".to_owned()], 0);
@@ -465,14 +465,14 @@ fn what_a_user_reads_himself_is_not_missed() {
         push.deliver(worker(), item(Kind::Deliver, 1, message(id, 0, ConnId::NONE, &["u2"])), &mut out);
     }
     push.run(at(0), &mut out);
-    // The phone has acknowledged the first message. The pad, which has acknowledged none, ends last.
+    // The phone has acknowledged the first message. The tablet has acknowledged none, and disconnects last.
     push.deliver(gateway(0, 1), item(Kind::Receipts, 0, ack(phone, 1)), &mut out);
     for conn in [phone, pad] {
         push.deliver(gateway(0, 1), item(Kind::SessionDown, 0, closed(conn)), &mut out);
     }
     let left = |push: &mut Push| push.left.due(u64::MAX).into_iter().flat_map(|(_, missed)| missed).map(|(id, _)| id).collect::<Vec<_>>();
     assert_eq!(left(&mut push), [2]);
-    // The user's gateway dies, and he comes back.
+    // The user's gateway dies, and the user reconnects.
     let mut push = push_with_master((phone, "u2"), (conn(0, 3), "u3"), &mut out);
     push.deliver(worker(), item(Kind::Deliver, 1, message(5, 0, ConnId::NONE, &["u2"])), &mut out);
     push.run(at(0), &mut out);
@@ -480,7 +480,7 @@ fn what_a_user_reads_himself_is_not_missed() {
     assert!(!push.left.is_empty());
     push.deliver(gateway(0, 2), item(Kind::SnapshotBegin, 0, Bytes::new()), &mut out);
     push.deliver(gateway(0, 2), item(Kind::SessionUp, 0, session(conn(0, 4), "u2")), &mut out);
-    assert!(!push.left.is_empty(), "a slave is no reason not to push");
+    assert!(!push.left.is_empty(), "a device of level slave does not cancel the offline notice");
     push.deliver(gateway(0, 2), item(Kind::SessionUp, 0, master_session(conn(0, 5), "u2")), &mut out);
     assert!(left(&mut push).is_empty());
 }
@@ -614,5 +614,5 @@ fn edits_are_told_to_connections_that_asked_and_name_the_other_person() {
 
     let listeners = [ann, ben].map(|conn| (push.sessions.hear_edits(), push.sessions.remove(conn).map(|conn| conn.id)));
     assert_eq!(listeners, [(true, Some(ann)), (true, Some(ben))]);
-    assert!(!push.sessions.hear_edits(), "nobody looks for listeners among the members any more");
+    assert!(!push.sessions.hear_edits(), "no connection wants notices of edits any more");
 }

@@ -28,7 +28,7 @@ struct Sink {
     lookups: Vec<(usize, Vec<pb::Query>)>,
     /// Devices in messages to channel workers.
     devices: Vec<String>,
-    /// Counters in messages to channel workers.
+    /// `client_seq` of each message to a channel worker.
     counters: Vec<u32>,
 }
 
@@ -237,7 +237,7 @@ fn nobody_is_let_in_before_all_sessions_are_known() {
     b.item(Kind::Connect, connect(id(1), "u1", "d", ""), false);
     b.item(Kind::Connect, connect(id(2), "u2", "d", ""), false);
     assert_eq!((b.out.lookups.len(), b.users.complete()), (0, false));
-    // One of them goes away meanwhile: both items are settled.
+    // One client disconnects meanwhile. Its Connect and its Closed are both settled.
     b.item(Kind::Closed, Encoder::default().encode(&Closed { conn: id(2), uid: "u2", device_flag: DeviceFlag(0) }), false);
     assert_eq!(b.out.took(), [Did::Settle(2), Did::Settle(3)]);
     b.item(Kind::SnapshotBegin, Bytes::new(), false);
@@ -386,7 +386,7 @@ fn who_ended_unseen_is_told_before_anybody_comes_back() {
     b.users.remember(vec![seen(id(1), "u1"), seen(id(2), "u2"), seen(id(3), "u3"), seen(id(4), "other"), seen(id(5), "u5")]);
     b.users.keep_past(|uid| uid != "other", &mut b.out);
     assert_eq!(b.out.forgotten, [id(4)]);
-    // The user is back before the sessions of all gateways are known, and another one has just gone.
+    // `u1` reconnects before the sessions of all gateways are known, and `u5` has just disconnected.
     b.item(Kind::Connect, connect(id(9), "u1", "d", ""), false);
     let closed = |conn, uid| Encoder::default().encode(&Closed { conn, uid, device_flag: DeviceFlag(1) });
     b.item(Kind::Closed, closed(id(5), "u5"), false);
@@ -416,7 +416,7 @@ fn one_connection_is_kicked_for_its_user_alone() {
     b.users.kick_conn("u1", id(1), crate::user::kick::BY_OPERATOR, NOW, &mut b.out);
     b.users.kick_conn("u1", id(1), crate::user::kick::IN_SILENCE, NOW, &mut b.out);
     assert_eq!(b.out.took(), [Did::Kick(id(1), true, 2000), Did::Kick(id(1), false, 0)]);
-    // It was ended once.
+    // Only one logout is recorded.
     let logouts: Vec<_> = b.users.logouts().last("u1", 9).iter().map(|one| (one.cause(), one.at_ms)).collect();
     assert_eq!((logouts, b.users.logouts().last("u2", 9)), (vec![(LogoutCause::Kicked, 5_000)], vec![]));
 }
@@ -433,7 +433,7 @@ fn messages_name_their_device_while_a_plugin_wants_to_know_it() {
     assert_eq!(b.out.devices, ["phone"]);
 }
 
-/// The api tells them apart by the counter, because users may not edit what a backend wrote in their name.
+/// The api distinguishes them by `client_seq`. It has to, because users may not edit what a backend wrote in their name.
 #[test]
 fn messages_of_clients_differ_from_those_of_the_api() {
     let mut b = Bench::new(Rules::default()).snapshot();
@@ -446,7 +446,7 @@ fn messages_of_clients_differ_from_those_of_the_api() {
     assert_eq!(b.out.counters, [1, 7]);
 }
 
-/// In the original, such a name is enough to write to anybody.
+/// In the original server, a uid with the visitor suffix may write to anybody without a token.
 #[test]
 fn a_visitor_without_a_token_reaches_only_what_is_its_own() {
     const ME: &str = "v1___vstr";
@@ -483,5 +483,5 @@ fn a_visitor_without_a_token_reaches_only_what_is_its_own() {
         panic!("whoever shows a token is a user like others")
     };
     b.item(Kind::Send, send(id(1), "ann", person), false);
-    assert_eq!(b.out.took(), [refused(id(1))], "an older connection has still shown nothing");
+    assert_eq!(b.out.took(), [refused(id(1))], "the older connection without a token stays restricted");
 }

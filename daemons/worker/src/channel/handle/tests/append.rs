@@ -75,7 +75,7 @@ fn an_unknown_outcome_is_repeated_unchanged_and_distributed_once() {
     assert_eq!(b.out.appends[0].2, batches);
     b.answer_appends();
     assert_eq!((b.out.acks.clone(), b.out.delivers.len(), b.cluster.log.len()), (vec![ok(1, 1)], 1, 1));
-    // Its journal entry is that of the first attempt. The cursor passes it only when the message is distributed.
+    // The first attempt wrote the journal entry. The cursor passes this entry only when the message is distributed.
     let bucket = u32::from(Bucket::of("u2@u1").index());
     let moved = |b: &mut Bench| b.channels.buckets.unsaved_cursors(false).iter().any(|c| c.bucket == bucket);
     assert!(!moved(&mut b));
@@ -95,7 +95,7 @@ fn a_client_that_waits_too_long_hears_15_while_the_order_is_kept() {
     b.flush();
     assert_eq!(b.out.acks, [(1, 1, 0, Reason::SYSTEM_ERROR)]);
     b.answer_appends();
-    // It was stored after all: it is distributed, but not answered again. The second one had a verdict before its deadline passed.
+    // The first message was stored after all: it is distributed, but not answered again. The second message was accepted before its deadline passed.
     assert_eq!(b.out.acks.len(), 1);
     assert_eq!(b.out.delivers.iter().map(|d| d.0).collect::<Vec<_>>(), [1]);
     b.answer_appends();

@@ -1,4 +1,4 @@
-//! Histories with many crashes of the worker. In the end, every stored message has the conversations that its channel names.
+//! Random histories with many crashes of the worker. In the end, the users in the channel id of every stored message must have their conversations.
 
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
@@ -146,7 +146,7 @@ impl History {
         }
     }
 
-    /// Finishes all work. Then each stored message has its conversations, and each message has exactly one answer.
+    /// Finishes all work. Returns true if each stored message then has its conversations, and each message has exactly one answer.
     fn holds(mut self) -> bool {
         for _ in 0..30 {
             for event in [Event::Facts, Event::Appends, Event::Settle, Event::Make(true), Event::Tick, Event::Save] {

@@ -101,14 +101,14 @@ fn a_repetition_is_neither_asked_about_nor_stored_twice() {
         let sent = wk_link::record::sent_payload(&message, bytes);
         assert_eq!((message.payload, sent), (&b"****"[..], Some(wk_types::hash::hash_payload(b"damn"))));
     }
-    assert_eq!(batch.count, 2, "the log finds that they are one");
-    // While the append is under way.
+    assert_eq!(batch.count, 2, "the log detects the duplicate");
+    // The client repeats the message while the append is in flight.
     b.numbered(4, "n1", b"damn").flush().answer_lookups();
     assert_eq!(b.numbers(), [1, 2]);
     b.say(2, Answer::Allow).all();
-    assert_eq!(b.payloads(), [&b"****"[..], b"****", b"other", b"****"], "this cluster of a test knows ids alone");
+    assert_eq!(b.payloads(), [&b"****"[..], b"****", b"other", b"****"], "the test cluster compares only ids");
 
-    // Later, it is found by its original payload, under the id of the first attempt.
+    // A later repetition is found by its original payload, under the id of the first attempt.
     b.out.acks.clear();
     b.numbered(5, "n1", b"damn").flush();
     let (load, queries) = b.out.lookups.pop().expect("a lookup");
@@ -170,10 +170,11 @@ fn messages_wait_at_the_start_until_the_plugin_host_has_spoken() {
     };
     let mut b = begin();
     b.item_for(Kind::SendHook, &item::SendHook { wanted: true }).all();
-    assert_eq!((b.numbers(), b.out.acks.len()), (vec![1], 0), "no message passes a plugin unseen");
+    assert_eq!((b.numbers(), b.out.acks.len()), (vec![1], 0), "no message bypasses the plugin");
     b.say(1, Answer::Allow).all();
     assert_eq!(b.out.acks.len(), 1);
-    // The host has no such plugin; it ends; or it never reports, like a host of the first release.
+    // The wait ends in three cases: the host reports no plugin with this hook, the host exits, or it never reports (like a host of the first
+    // release).
     let ways: [fn(&mut Bench); 3] = [
         |b| {
             b.item_for(Kind::SendHook, &item::SendHook { wanted: false });

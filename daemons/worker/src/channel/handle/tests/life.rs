@@ -9,7 +9,7 @@ fn a_group_message_is_checked_stored_answered_and_distributed() {
     let mut b = Bench::new(Rules::default());
     b.cluster.facts.extend(["member g1 u1", "member g1 u2"].map(str::to_owned));
     b.send(1, "g1", GROUP, "u1").send(2, "g1", GROUP, "u1").flush();
-    // One lookup for the drain, nothing else before it is answered.
+    // Both messages share one lookup. Nothing is appended before it is answered.
     assert_eq!((b.out.lookups.len(), b.out.appends.len()), (1, 0));
     b.answer_lookups();
     assert_eq!((b.out.appends.len(), b.out.acks.len()), (1, 0));
@@ -19,7 +19,7 @@ fn a_group_message_is_checked_stored_answered_and_distributed() {
     let got: Vec<_> = b.out.delivers.iter().map(|d| (d.0, d.1, d.2.join(","), d.3)).collect();
     let both = "u1,u2".to_owned();
     assert_eq!(got, [(1, 1, both.clone(), Keep::UntilSettled), (2, 2, both, Keep::UntilSettled)]);
-    // The cursor follows the settlements.
+    // The cursor advances when the Delivers are settled.
     assert_eq!(b.channels.buckets.unsaved_cursors(false), []);
     b.settle_delivers();
     let cursors = b.channels.buckets.unsaved_cursors(false);
@@ -166,7 +166,7 @@ fn only_clients_with_events_get_a_message_that_grows() {
     let (stream, empty) = (2, br#"{"type":1,"content":""}"#);
     assert_eq!(send(1, true, stream, empty), item::Deliver::GROWS);
     assert_eq!(send(2, true, 0, empty), ConnId::NONE);
-    assert_eq!(send(3, true, stream, b"thinking"), ConnId::NONE, "the end does not complete it");
+    assert_eq!(send(3, true, stream, b"thinking"), ConnId::NONE, "this payload has no `content` to fill in");
     assert_eq!(send(4, false, stream, empty), ConnId::NONE, "nodes of an older release write no text into messages");
 }
 

@@ -10,14 +10,14 @@ const PAIR: To<'_> = ("u2@u1", ChannelType::PERSON);
 const COMMANDS: To<'_> = ("u2@u1____cmd", ChannelType::PERSON);
 
 impl Bench {
-    /// A worker whose cluster has conversations.
+    /// A worker whose cluster supports conversations.
     fn with_conversations(rules: Rules) -> Self {
         let mut b = Self::new(rules);
         b.channels.make_conversations(true);
         b
     }
 
-    /// User, kinds, and positions of the conversations that are to be created: read, acknowledged.
+    /// Conversations that the worker wants to create: user, kinds, read position, and position of acknowledged commands.
     fn wanted(&self) -> Vec<(String, Kinds, Option<u32>, Option<u32>)> {
         let changes = self.out.conversations.iter().flat_map(|(_, changes)| changes);
         let row = |command: &pb::Command| match &command.change {
@@ -48,10 +48,10 @@ impl Bench {
 fn the_cursor_waits_for_the_conversations_of_a_first_message() {
     let mut b = Bench::with_conversations(Rules::default());
     b.send(1, PAIR.0, PAIR.1, "u1").flush();
-    assert_eq!(b.out.lookups.len(), 1, "the question travels with those for permission");
+    assert_eq!(b.out.lookups.len(), 1, "conversations are queried together with permissions");
     assert_eq!(b.out.lookups[0].1.len(), 2 + 2);
     b.all().settle_delivers();
-    assert_eq!((b.out.acks.len(), b.out.delivers.len()), (0, 0), "both find the conversation as soon as they hear of the message");
+    assert_eq!((b.out.acks.len(), b.out.delivers.len()), (0, 0), "the message waits until both users have the conversation");
     let rows = |read| vec![("u2".to_owned(), Kinds::Chat, Some(read), None), ("u1".to_owned(), Kinds::Chat, Some(read), None)];
     assert_eq!((b.wanted(), b.cursor()), (rows(0), None));
     b.make_conversations(false).settle_delivers();
@@ -86,7 +86,7 @@ fn a_rush_of_new_channels_asks_for_few_at_a_time() {
     assert_eq!((asked(&b), b.out.acks.len()), (vec![], count));
     b.channels.tick(b.now, &mut b.out);
     b.flush();
-    assert_eq!(asked(&b), [200], "made again, and no message waits for it");
+    assert_eq!(asked(&b), [200], "the request is retried, and no message waits for it");
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn refused_and_fleeting_messages_and_groups_make_nothing() {
     assert!(b.cursor().is_some());
     b.now.mono_ms += 700_000;
     b.channels.tick(b.now, &mut b.out);
-    assert_eq!(b.channels.sizes(), Sizes::default(), "nothing holds the channels");
+    assert_eq!(b.channels.sizes(), Sizes::default(), "the channels have left memory");
     let mut off = Bench::with_conversations(Rules { conversations: false, ..Rules::default() });
     off.send(1, PAIR.0, PAIR.1, "u1").all();
     assert_eq!((off.wanted(), off.out.acks.len()), (vec![], 1));

@@ -107,7 +107,7 @@ proptest! {
             prop_assert_eq!(delivered, ids);
         }
         prop_assert_eq!(b.channels.under_way(), 0);
-        // Everything is settled, so the cursors stand at the end.
+        // Everything is settled, so the cursors are at the end of the journal.
         let cursors = b.channels.buckets.unsaved_cursors(true);
         prop_assert!(sent.is_empty() || cursors.iter().map(|c| c.index).max() == Some(b.cluster.index));
     }

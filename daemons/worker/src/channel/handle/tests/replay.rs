@@ -1,4 +1,4 @@
-//! Journals that are read again, and messages that name their receivers.
+//! Tests the replay of the journal after a takeover, and messages with explicit receivers.
 
 use super::*;
 
@@ -70,7 +70,7 @@ impl Bench {
 #[test]
 fn nothing_moves_before_its_bucket_is_open_and_the_journal_goes_first() {
     let mut b = Bench::new(Rules::default());
-    assert!(!b.channels.share(|_| false, &mut b.out), "losing is no reason for a newer epoch");
+    assert!(!b.channels.share(|_| false, &mut b.out), "losing buckets does not need a newer epoch");
     assert!(b.channels.share(|_| true, &mut b.out));
     assert!(!b.channels.share(|_| true, &mut b.out), "nothing new");
     b.send(7, PAIR.0, PAIR.1, "u1").flush();
@@ -82,7 +82,7 @@ fn nothing_moves_before_its_bucket_is_open_and_the_journal_goes_first() {
     b.flush();
     // 10 is done already; 11 is distributed before anything new.
     assert_eq!(b.out.delivers.iter().map(|d| (d.0, d.1)).collect::<Vec<_>>(), [(5, 1)]);
-    assert_eq!(b.out.senders, [ConnId(44)], "who sent it does not get it back");
+    assert_eq!(b.out.senders, [ConnId(44)], "the sending connection gets no copy");
     b.opened();
     b.all();
     assert_eq!(b.out.delivers.iter().map(|d| d.0).collect::<Vec<_>>(), [5, 7]);
@@ -100,12 +100,12 @@ fn an_activation_that_failed_halfway_closes_nothing_of_the_next_try() {
     b.flush();
     b.opened();
     assert_eq!(b.out.delivers.iter().map(|d| d.0).collect::<Vec<_>>(), [5, 6, 5, 6]);
-    // Both copies of the first message are settled. No copy of the second one is, so a crash would lose it if the cursor passed it.
+    // Both copies of the first message are settled. No copy of the second message is settled, so the cursor must not pass it: a crash would lose it.
     b.settle(0);
     b.settle(2);
     assert_eq!(b.cursors(), [0_u64; 0]);
     b.settle(1);
-    assert_eq!(b.cursors(), [0_u64; 0], "the copy that counts is under way");
+    assert_eq!(b.cursors(), [0_u64; 0], "the copy from the second attempt is not settled yet");
     b.settle(3);
     assert_eq!(b.cursors(), [11]);
     assert_eq!(b.channels.under_way(), 0);
@@ -119,7 +119,7 @@ fn what_was_delivered_before_a_restore_makes_its_conversations_and_nothing_else(
     b.channels.replay(&pb::JournalEntry { delivered: true, ..entry(11, PAIR, &[5], &[]) }, NOW);
     b.all();
     b.opened();
-    assert_eq!((b.out.delivers.len(), b.cursors()), (0, vec![]), "the cursor waits for them");
+    assert_eq!((b.out.delivers.len(), b.cursors()), (0, vec![]), "the cursor waits for the conversations");
     let made: Vec<_> = std::mem::take(&mut b.out.conversations);
     assert_eq!(made.iter().map(|(_, changes)| changes.len()).collect::<Vec<_>>(), [2]);
     b.channels.named_made(made[0].0, true, NOW, &mut b.out);

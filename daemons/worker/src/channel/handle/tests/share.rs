@@ -5,7 +5,7 @@ use wk_proto::node::v1 as node;
 
 use super::*;
 
-/// A table in which a pool has `slots`, and `next` after a move.
+/// A node table in which a pool has the slots `slots` now, and the slots `next` after a move.
 pub(super) fn table(pool: &str, slots: &[u32], next: &[u32], held: bool) -> wk_rpc::Table {
     table_with(pool, slots, next, held, &[])
 }
@@ -25,7 +25,7 @@ fn moving() -> String {
     named(1)
 }
 
-/// A name whose bucket belongs to this one of two slots.
+/// A name whose bucket belongs to `slot` in a pool with the slots 0 and 1.
 fn named(slot: u16) -> String {
     let is_it = |id: &String| wk_types::owner_slot(Bucket::of(id), &[0, 1]) == Some(slot);
     (0..).map(|n| format!("g{n}")).find(is_it).expect("half of them are")
@@ -65,7 +65,7 @@ fn a_fence_closes_one_bucket_which_is_taken_over_again() {
     assert_eq!(again.1, [Bucket::of("g1").index()]);
     assert!(!b.channels.buckets.are_open());
     b.send(2, "g1", GROUP, "u1").send(3, "g2", GROUP, "u1").all();
-    assert_eq!(b.out.acks, [ok(3, 1)], "others go on");
+    assert_eq!(b.out.acks, [ok(3, 1)], "other buckets continue");
     b.open(&again).all();
     assert_eq!(b.out.acks, [ok(3, 1), ok(1, 1), ok(2, 2)], "in order, nothing twice");
     assert_eq!(b.cluster.log.len(), 3);
@@ -80,7 +80,7 @@ fn what_is_held_of_a_lost_bucket_is_refused_when_its_owner_is_another() {
     b.channels.share(|bucket| bucket != Bucket::of("g1"), &mut b.out);
     b.refuse_appends();
     assert_eq!(b.out.acks.iter().map(|a| (a.0, a.3)).collect::<Vec<_>>(), [(1, Reason::SYSTEM_ERROR), (2, Reason::SYSTEM_ERROR)]);
-    assert_eq!((&*b.out.failed, &*b.out.settled), (&[3][..], &[][..]), "to a backend that is no success");
+    assert_eq!((&*b.out.failed, &*b.out.settled), (&[3][..], &[][..]), "the backend's message fails too");
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn nothing_is_appended_of_a_bucket_that_is_not_ours_any_more() {
 fn what_was_decided_before_a_bucket_was_lost_moves_when_it_is_back() {
     let mut b = Bench::new(Rules::default());
     b.cluster.facts.insert("member g1 u1".into());
-    // One append is under way, the next message has its verdict.
+    // One append is in flight, and the next message has passed the permission check.
     b.send(1, "g1", GROUP, "u1").flush().answer_lookups();
     b.send(2, "g1", GROUP, "u1").flush();
     b.channels.share(|bucket| bucket != Bucket::of("g1"), &mut b.out);
@@ -120,7 +120,7 @@ fn an_activation_of_earlier_opens_nothing() {
     let first = b.activation();
     b.channels.share(|x| x != bucket, &mut b.out);
     b.channels.open(first.0, &first.1);
-    assert!(b.channels.buckets.are_open(), "nothing that is ours is closed");
+    assert!(b.channels.buckets.are_open(), "every owned bucket is open");
     b.channels.share(|_| true, &mut b.out);
     let second = b.activation();
     b.channels.open(first.0, &first.1);
@@ -138,7 +138,7 @@ fn an_owner_lets_go_when_all_is_distributed_and_its_cursor_stored() {
     let drain = table("worker.channel", &[0], &[0, 1], true);
     assert!(b.channels.has_let_go(&drain, 0));
     b.send(1, &group, GROUP, "u1").flush();
-    assert!(b.channels.has_let_go(&hold, 0), "the senders' step");
+    assert!(b.channels.has_let_go(&hold, 0), "in this step of the move, only the senders have to act");
     for step in 0..3 {
         assert!(!b.channels.has_let_go(&drain, 0), "step {step}");
         b.answer_lookups();
@@ -163,10 +163,10 @@ fn distribution_stands_still_while_receivers_move() {
     let hold = table("worker.push", &[0], &[0, 1], false);
     b.channels.table(&hold, Place::here(0), &mut b.out);
     b.send(2, "g1", GROUP, "u1").all();
-    assert_eq!((b.out.delivers.len(), b.out.acks.len()), (1, 2), "stored and answered all the same");
+    assert_eq!((b.out.delivers.len(), b.out.acks.len()), (1, 2), "the message is still stored and answered");
     assert!(!b.channels.has_let_go(&hold, 1));
     b.settle_delivers();
-    assert!(!b.channels.has_let_go(&hold, 1), "owed to a push worker");
+    assert!(!b.channels.has_let_go(&hold, 1), "a push worker has not settled a Deliver");
     assert!(b.channels.has_let_go(&hold, 0));
     b.channels.table(&table("worker.push", &[0, 1], &[], false), Place::here(0), &mut b.out);
     b.channels.unblock_all(b.now, &mut b.out);
@@ -174,7 +174,7 @@ fn distribution_stands_still_while_receivers_move() {
     assert_eq!(b.out.delivers.iter().map(|d| d.0).collect::<Vec<_>>(), [2]);
 }
 
-/// A message for users of two push workers. The second worker will not return, and its receivers are moving.
+/// A message for users of two push workers. The second worker is permanently gone, and its receivers are moving.
 fn left_behind(drain: &wk_rpc::Table) -> Bench {
     let mut b = Bench::new(Rules::default());
     b.cluster.facts.extend([0, 1].map(|slot| format!("member g {}", named(slot))));
@@ -211,7 +211,7 @@ fn what_a_push_worker_leaves_behind_goes_to_the_next_owners_before_anything_newe
     let mut b = left_behind(&drain);
     b.send(2, "g", GROUP, &named(0)).all();
     b.channels.unblock_all(b.now, &mut b.out);
-    assert!(b.out.delivers.is_empty() && b.channels.has_let_go(&drain, 0), "it waits for the move, and the move does not wait for it");
+    assert!(b.out.delivers.is_empty() && b.channels.has_let_go(&drain, 0), "the Deliver waits for the move, not the reverse");
     b.channels.table(&table("worker.push", &[0], &[], false), Place::here(0), &mut b.out);
     b.channels.unblock_all(b.now, &mut b.out);
     b.all();
@@ -242,7 +242,7 @@ fn buckets_do_not_wait_for_a_silent_hook_before_they_move() {
             b.channels.tick(b.now, &mut b.out);
             assert_eq!(b.all().out.acks.len(), acks, "{pool}");
         }
-        assert_eq!(b.out.acks, [ok(1, 1)], "{pool}: the other message is not in the way");
+        assert_eq!(b.out.acks, [ok(1, 1)], "{pool}: the other message does not block the move");
         b.now.mono_ms += 700;
         b.channels.tick(b.now, &mut b.out);
         assert_eq!(b.all().out.acks, [ok(1, 1), ok(2, 1)], "{pool}");

@@ -1,4 +1,4 @@
-//! Receiver tags as operators see them.
+//! Tests the cached lists of receivers (*tags*): what operators see of them, and how they are updated when members change.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Phones whose app is suspended: the connection is open, but acknowledges nothing.
+//! Phones whose app is suspended: the connection is open, but acknowledges nothing. A phone *rings* when the backend gets an offline notice for its
+//! user.
 
 use super::*;
 
@@ -6,7 +7,7 @@ const ASLEEP_MS: u64 = 10_000;
 const PHONE: u64 = 1;
 const PAD: u64 = 2;
 
-/// A worker and its clock, which ticks as in the process.
+/// A worker with a simulated clock, which ticks every 100 ms like the real one.
 struct Night {
     push: Push,
     out: Sink,
@@ -14,7 +15,7 @@ struct Night {
 }
 
 impl Night {
-    /// `ann` has a phone and a pad of level master, as far as they are connected.
+    /// Connects the `devices` of the user `ann`, each with level master.
     fn new(asleep_ms: Option<u64>, devices: &[u64]) -> Self {
         let mut out = Sink { tells_offline: true, ..Sink::default() };
         let mut push = push_with(&[], &mut out);
@@ -62,9 +63,9 @@ fn a_phone_that_sleeps_rings_once_and_its_next_message_at_once() {
     assert_eq!((night.rings_within(ASLEEP_MS - 100), night.rings_within(ASLEEP_SCAN_MS + 200)), (0, 1));
     night.send(2);
     assert_eq!(night.rings_within(0), 1);
-    assert_eq!(night.out.sent.len(), 2, "the phone still gets what it may read");
+    assert_eq!(night.out.sent.len(), 2, "both messages are still sent to the phone");
     assert_eq!(night.rings_within(600_000), 0, "also when messages were repeated and given up");
-    // The end of the connection is no news.
+    // Closing the connection causes no second notice.
     night.send(3);
     night.close(PHONE);
     assert_eq!((night.rings_within(2 * LEFT_FOR_MS), night.push.is_idle()), (1, false));
@@ -78,7 +79,7 @@ fn a_phone_that_answers_does_not_ring() {
         assert_eq!(night.rings_within(ASLEEP_MS / 2), 0);
         night.ack(PHONE, id);
     }
-    // Late answers wake it.
+    // After a late RECVACK, the app no longer counts as suspended.
     night.send(20);
     night.send(21);
     assert_eq!(night.rings_within(2 * ASLEEP_MS), 2);
@@ -98,7 +99,7 @@ fn a_phone_does_not_ring_while_another_device_has_the_message() {
         night.ack(PAD, id);
         assert_eq!(night.rings_within(2 * ASLEEP_MS), 0);
     }
-    // Both sleep.
+    // Both apps are suspended.
     night.send(5);
     assert_eq!(night.rings_within(2 * ASLEEP_MS), 1);
     night.close(PAD);
@@ -106,7 +107,7 @@ fn a_phone_does_not_ring_while_another_device_has_the_message() {
     assert_eq!(night.rings_within(2 * LEFT_FOR_MS), 0);
 }
 
-/// Its client knows EVENTs, so it gets the message at its beginning.
+/// The phone supports EVENTs, so it gets the message at the start of the stream.
 #[test]
 fn a_phone_that_sleeps_rings_for_a_streamed_answer_once_and_when_it_is_whole() {
     let mut night = Night::new(Some(ASLEEP_MS), &[PHONE]);
@@ -115,7 +116,7 @@ fn a_phone_that_sleeps_rings_for_a_streamed_answer_once_and_when_it_is_whole() {
     assert_eq!(night.rings_within(ASLEEP_MS / 2), 0);
     night.send_from(Deliver::GROWN, 1);
     assert_eq!((night.rings_within(2 * ASLEEP_MS), night.out.sent.len()), (1, 1));
-    // It falls asleep before the next answer is whole.
+    // The app is suspended before the next streamed message is complete.
     night.ack(PHONE, 1);
     night.send_from(Deliver::GROWS, 2);
     assert_eq!(night.rings_within(2 * ASLEEP_MS), 0);
@@ -143,7 +144,7 @@ fn without_the_setting_a_phone_rings_when_its_connection_ends() {
     assert_eq!(night.rings_within(2 * LEFT_FOR_MS), 1);
 }
 
-/// A link to another node is full while the phone falls asleep.
+/// A link to another node is full while the app is being suspended.
 #[test]
 fn a_late_message_rings_a_phone_that_sleeps_by_then() {
     let mut night = Night::new(Some(ASLEEP_MS), &[PHONE]);

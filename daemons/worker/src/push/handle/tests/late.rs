@@ -34,11 +34,11 @@ fn a_full_link_to_another_node_holds_up_its_own_clients_alone() {
     out.full = vec![far];
     push.run(at(0), &mut out);
     let to = |out: &Sink| out.sent.iter().map(|(conn, ..)| *conn).collect::<Vec<_>>();
-    assert_eq!((to(&out), push.waiting()), (vec![near; 3], 3), "what its own client has sent does not wait for it");
+    assert_eq!((to(&out), push.waiting()), (vec![near; 3], 3), "the far client's own message is not queued for it");
     let tokens = |out: &mut Sink| std::mem::take(&mut out.sent).iter().map(|(.., token)| *token).collect::<Vec<_>>();
     push.done(&tokens(&mut out), &mut out);
     assert_eq!(out.settled, [Origin::new(PeerId(100), 4)]);
-    // A Deliver that is repeated while it waits, and one that comes when there is room again, are queued behind it.
+    // Two more Delivers are queued behind the waiting ones: a repetition, and a new one that arrives when the link has room again.
     push.deliver(worker(), item(Kind::Deliver, 5, message(1, 0, ConnId::NONE, &["near", "far"])), &mut out);
     push.run(at(0), &mut out);
     push.deliver(worker(), item(Kind::Deliver, 6, message(4, 0, ConnId::NONE, &["far"])), &mut out);
@@ -67,7 +67,7 @@ fn who_leaves_before_his_node_has_room_has_missed_the_message() {
     assert_eq!(out.offline, [("g1".to_owned(), vec!["far".to_owned()], 0)]);
 }
 
-/// A worker that holds as many bytes as allowed for the gateway `far`, and then gets a message for a client here. Also returns that client's
+/// A worker whose buffer for the gateway `far` is full, and which then gets a message for a client of this node. Also returns that client's
 /// connection.
 fn push_that_is_full(far: Place, out: &mut Sink) -> (Push, ConnId) {
     out.full = vec![far];
@@ -82,7 +82,7 @@ fn push_that_is_full(far: Place, out: &mut Sink) -> (Push, ConnId) {
     }
     push.deliver(worker(), item(Kind::Deliver, 2, message(2, 0, ConnId::NONE, &["near"])), out);
     push.run(at(0), out);
-    assert_eq!(out.sent.len(), 0, "now all wait for it");
+    assert_eq!(out.sent.len(), 0, "now all clients wait for the far gateway");
     (push, near)
 }
 

@@ -1,4 +1,4 @@
-//! A problem is reported once, and so is its end, even if the api or the receiver dies meanwhile.
+//! Tests alerts: the beginning and the end of a problem are each reported once, even if the api or the receiver dies meanwhile.
 
 use serde_json::Value;
 use wk_testkit::client::{Client, Login};
@@ -8,7 +8,7 @@ use wk_testkit::until;
 
 const EVENT: &str = "node.alert";
 
-/// Number of times that this was reported. `what`: `began` or `ended`.
+/// Number of times that the problem `key` was reported. `what` is `began` or `ended`.
 fn told(events: &[Value], what: &str, key: &str) -> usize {
     events.iter().flat_map(|event| event[what].as_array()).flatten().filter(|one| one["key"] == key).count()
 }
@@ -39,7 +39,7 @@ async fn a_stopped_process_is_told_once_and_its_end_too() -> anyhow::Result<()> 
         anyhow::ensure!(text.contains("Delivery is slow: worker.push@0") && text.contains("/web/processes/worker.push%400"), "{text}");
         // Wait until the report is on disk, because otherwise it is repeated after a kill.
         let board = node.dir().join("data/api/alerts");
-        until("it is written down that it was told", async || {
+        until("the report is recorded on disk", async || {
             let known: Value = std::fs::read(&board).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
             let troubles = known["troubles"].as_array().cloned().unwrap_or_default();
             Ok(troubles.iter().any(|one| one["told"][0] == "ops").then_some(()))

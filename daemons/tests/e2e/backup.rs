@@ -63,7 +63,7 @@ async fn fill(api: &Api) -> anyhow::Result<()> {
     ] {
         api.must(path, &body).await?;
     }
-    // Both become visible shortly after their messages.
+    // The conversations and the command become visible shortly after their messages.
     until("the conversations of a pair and its command", async || {
         let commands = api.must("/message/sync", &json!({"uid": "ben", "limit": 100})).await?;
         let mut known = commands.as_array().is_some_and(|commands| !commands.is_empty());
@@ -176,7 +176,7 @@ async fn a_restored_node_answers_as_before_and_clients_that_were_ahead_miss_noth
     assert_eq!(new["messages"][0]["payload"], STANDARD.encode("next"));
     let told = sink.wait(|events| events.iter().any(|message| message["payload"] == STANDARD.encode("next"))).await?;
     let ids: BTreeSet<i64> = told.iter().filter_map(|message| message["message_id"].as_i64()).collect();
-    assert_eq!(ids.len(), told.len(), "a message was told twice");
+    assert_eq!(ids.len(), told.len(), "the webhook got a message twice");
     drop(ben);
     until("nobody is there", async || Ok((api.must("/user/onlinestatus", &json!(["ben"])).await? == json!([])).then_some(()))).await?;
 
@@ -216,7 +216,7 @@ async fn increments_are_restored_with_the_full_backup_that_stays_for_them() -> a
         let (target, file) = (dir.path().join("tried"), file.to_str().context("a path")?);
         let (full, target) = (full.to_str().context("a path")?, target.to_str().context("a path")?);
         node.must_wkctl(&["restore", "--check", file]).await?;
-        assert_eq!(node.wkctl(&["restore", file, "--data", target]).await?.status.code(), Some(64), "alone it is of no use");
+        assert_eq!(node.wkctl(&["restore", file, "--data", target]).await?.status.code(), Some(64), "an increment needs its base");
         node.must_wkctl(&["restore", full, file, "--data", target]).await?;
         std::fs::remove_dir_all(target)?;
     }

@@ -25,15 +25,15 @@ async fn a_signed_token_logs_in_its_user_until_the_device_is_signed_out() -> any
     }
     api.must("/user/device_quit", &json!({"uid": "ann", "device_flag": -1})).await?;
     assert_eq!(ann.closed().await?, [Event::Disconnect(12, String::new())]);
-    anyhow::ensure!(Client::connect(tcp, &login("ann", 0)).await.is_err(), "the token was issued before");
+    anyhow::ensure!(Client::connect(tcp, &login("ann", 0)).await.is_err(), "the token was issued before the sign-out");
     // Stored tokens are still valid.
     api.token("ann", "t", 0).await?;
-    anyhow::ensure!(Client::connect(tcp, &login("ann", 0)).await.is_err(), "a new token does not bring it back");
+    anyhow::ensure!(Client::connect(tcp, &login("ann", 0)).await.is_err(), "a new token does not revive the signed one");
     Client::connect(tcp, &Login { token: "t".into(), ..Login::new("ann") }).await?;
     Ok(())
 }
 
-/// The scenario: ann (JS) with a second device (Python), ben (Python), cat (JS).
+/// Three users chat: ann with the JS SDK and a second device with the Python SDK, ben with the Python SDK, and cat with the JS SDK.
 #[tokio::test]
 async fn published_sdks_chat() -> anyhow::Result<()> {
     let node = Node::start(&with_tokens()).await?;

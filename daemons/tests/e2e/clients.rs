@@ -1,4 +1,5 @@
-//! An app without a backend for reading: clients ask for lists, histories and edits with the token of their login.
+//! Tests the HTTP port for clients. They read conversations, histories and edits directly from the node, with their login token and without a
+//! backend.
 
 use std::path::Path;
 
@@ -17,12 +18,12 @@ mod access;
 const PERSON: u8 = 1;
 const GROUP: u8 = 2;
 
-/// Long and odd, so that no log has it by chance.
+/// Returns a token that is long and unusual, so that it cannot appear in a log by chance.
 fn token(uid: &str) -> String {
     format!("{uid}-7d1f0c2be94a")
 }
 
-/// Creates a user with a token, and logs in with the next JS SDK, which reads from `port`.
+/// Creates a user with a token, and logs in with the upcoming version of the JS SDK, which reads from `port`.
 async fn login(api: &Api, (port, ws): (&str, &str), uid: &str) -> anyhow::Result<User> {
     api.token(uid, &token(uid), 1).await?;
     let mut user = User::start(Sdk::JsNext, uid).await?;
@@ -55,7 +56,7 @@ fn files_with(dir: &Path, texts: &[String]) -> anyhow::Result<Vec<String>> {
     Ok(found)
 }
 
-/// Checks that no log has one of these tokens, as it is or as a client shows it.
+/// Checks that no log has any of these tokens, either as plain text or in the base64 form that clients send.
 fn no_token_in_logs(node: &Node, tokens: &[(&str, String)]) -> anyhow::Result<()> {
     let shown = tokens.iter().flat_map(|(uid, token)| [token.clone(), STANDARD.encode(format!("{uid}:{token}"))]);
     let told = files_with(&node.dir().join("logs"), &shown.collect::<Vec<_>>())?;
@@ -85,7 +86,7 @@ async fn chat(node: &Node) -> anyhow::Result<()> {
     edit(&api, "ann", ("ben", PERSON), &id, 0, &json!({"type": 1, "content": "at three"})).await?;
     ben.wait("updated", |message| message["text"] == "at three" && message["stale"] == false).await?;
 
-    // Each edits through the port. Only the author may.
+    // Both users try to edit the message through the port for clients. Only the author is allowed to.
     for (uid, expected) in [("ben", Some("not_yours")), ("ann", None)] {
         let peer = if uid == "ann" { "ben" } else { "ann" };
         let asked = json!({
@@ -96,7 +97,7 @@ async fn chat(node: &Node) -> anyhow::Result<()> {
         ensure!(status == if expected.is_some() { 403 } else { 200 } && answer["code"].as_str() == expected, "{uid}: {status} {answer}");
     }
     ben.wait("updated", |message| message["text"] == "at four").await?;
-    // A device hears what was read on another one.
+    // When a chat is marked as read on one device, the user's other device is notified.
     let read = json!({"channel_id": "ann", "channel_type": PERSON});
     Api::of_user(&port, "ben", &token("ben"))?.must("/conversations/clearUnread", &read).await?;
     ben.wait("command", |command| command["cmd"] == "unreadClear").await?;
@@ -117,7 +118,7 @@ async fn chat(node: &Node) -> anyhow::Result<()> {
 
     api.group("team", &["ann"]).await?;
     let own = Api::of_user(&port, "ben", &token("ben"))?;
-    // Always asks in the name of ann, which has no effect.
+    // Ben's requests always claim to come from ann. The node must ignore that.
     let read = async |channel: (&str, u8)| {
         let asked = json!({"uid": "ann", "login_uid": "ann", "channel_id": channel.0, "channel_type": channel.1, "limit": 9});
         let (status, answer) = own.post("/channel/messagesync", &asked).await?;

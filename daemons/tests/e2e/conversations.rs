@@ -90,7 +90,7 @@ async fn a_published_sdk_gets_a_text_word_by_word() -> anyhow::Result<()> {
     let api = node.api().await?;
     let mut cat = User::start(Sdk::Python, "cat").await?;
     assert_eq!(cat.login(&node.ws().await?, "cat", "any", 2).await?["status"], 1);
-    // Phones speak version 4, which has no events.
+    // Phones use protocol version 4, which has no events.
     let mut phone = Client::connect(node.tcp().await?, &Login { version: 4, ..Login::new("cat") }).await?;
     let start =
         json!({"from_uid": "robot", "channel_id": "cat", "channel_type": 1, "payload": text(""), "is_stream": 1, "client_msg_no": "s1"});
@@ -115,7 +115,7 @@ async fn a_published_sdk_gets_a_text_word_by_word() -> anyhow::Result<()> {
     assert_eq!(String::from_utf8(message.payload)?, json!({"type": 1, "content": words.concat()}).to_string(), "its first and only copy");
     let history = api.history("cat", "robot", 1).await?;
     assert_eq!((&history[0]["stream_data"], &history[0]["end"]), (&json!(STANDARD.encode(words.concat())), &json!(1)));
-    // Clients that know no streams find the whole text in the message.
+    // Clients without support for streams find the whole text in the message.
     let whole = json!(text(&words.concat()));
     assert_eq!((&history[0]["payload"], &history[0]["version"]), (&whole, &json!("1")));
     let events = json!({"from_uid": "robot", "channel_id": "cat", "channel_type": 1, "client_msg_no": "s1"});
@@ -181,7 +181,7 @@ async fn a_writer_learns_how_many_have_read_a_message() -> anyhow::Result<()> {
         let message = json!({"from_uid": "ann", "channel_id": "g", "channel_type": 2, "payload": text(content)});
         api.must("/message/send", &message).await?;
     }
-    // The second message has arrived after Ben looked.
+    // Ben has read only the first message.
     api.must("/conversations/setUnread", &json!({"uid": "ben", "channel_id": "g", "channel_type": 2, "read_to_msg_seq": 1})).await?;
     api.must("/conversations/clearUnread", &json!({"uid": "cat", "channel_id": "g", "channel_type": 2})).await?;
     let asked = json!({"login_uid": "ann", "channel_id": "g", "channel_type": 2, "message_seqs": [1, 2, 3]});
@@ -205,7 +205,7 @@ async fn a_gateway_that_hangs_holds_up_no_command() -> anyhow::Result<()> {
     node.must_wkctl(&["hold", "gateway"]).await?;
     node.signal("gateway@0", Signal::SIGSTOP).await?;
     let asked = async {
-        command(&api, json!({"channel_id": "g1", "channel_type": 2}), "one that dan is owed too").await?;
+        command(&api, json!({"channel_id": "g1", "channel_type": 2}), "one that dan must get too").await?;
         command(&api, json!({"channel_id": "ben", "channel_type": 1}), "the first of a pair").await?;
         api.must("/message/sync", &json!({"uid": "ben"})).await
     };

@@ -10,7 +10,7 @@ use wk_testkit::PATIENCE;
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, Options};
 
-/// Status of the answer to the example. Some examples need another node, a plugin, or a message that this node does not have.
+/// Expected HTTP status for the example request. Some examples need another node, a plugin, or a message that this node does not have.
 fn expected(method: &str, path: &str) -> u16 {
     let moves = ["/migrate", "/election", "/start", "/stop"].iter().any(|end| path.ends_with(end));
     if path == "/message/update" {
@@ -62,7 +62,7 @@ impl Request {
 
 #[tokio::test]
 async fn every_request_of_the_description_works_as_it_stands() -> anyhow::Result<()> {
-    // The operator in the example of the login.
+    // Configure the operator account that the example for the login uses.
     let node = Node::start(&Options { extra: "auth:\n  users: [\"admin:secret:*\"]".into() }).await?;
     let api = node.api().await?;
     api.group("group1", &["u1", "u2"]).await?;

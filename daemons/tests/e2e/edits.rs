@@ -1,4 +1,5 @@
-//! Edits of messages as people see them with the next JS SDK: at once, after a lost answer, a conflict, a time without connection, and a restore.
+//! Tests how users see edits of messages in the upcoming version of the JS SDK. Cases: a normal edit, a lost answer, a conflict, a time without
+//! connection, and a restore from a backup.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -48,7 +49,7 @@ async fn send(api: &Api, from: &str, channel: (&str, u8), content: &str) -> anyh
     Ok(api.must("/message/send", &message).await?["data"]["message_id"].to_string())
 }
 
-/// A person with the next JS SDK.
+/// A user with the upcoming version of the JS SDK.
 struct Person(User);
 
 impl Person {
@@ -59,7 +60,7 @@ impl Person {
         Ok(person)
     }
 
-    /// Logs in, and waits until the node tells this connection of edits.
+    /// Logs in, and waits until this connection has subscribed to notices of edits.
     async fn connect(&mut self, ws: &str, uid: &str) -> anyhow::Result<()> {
         let status = self.0.login(ws, uid, "any", 1).await?;
         ensure!(status["status"] == 1, "{uid}: {status}");
@@ -86,17 +87,17 @@ impl Person {
         Ok(if edited["error"].is_null() { Ok(edited["version"].clone()) } else { Err(edited["error"].clone()) })
     }
 
-    /// Loses the next answers to edits. The SDK tries each edit three times.
+    /// Makes the client drop the next `answers` answers to its edits. The SDK tries each edit three times.
     async fn lose(&mut self, answers: u32) -> anyhow::Result<()> {
         self.0.tell(json!({"cmd": "lose", "answers": answers})).await
     }
 
-    /// Waits until the open chat shows a text that was edited. No other message of the test may have had it before.
+    /// Waits until the open chat shows a text that was edited. The text must be unique in the test.
     async fn sees(&mut self, content: &str) -> anyhow::Result<Value> {
         self.0.wait("updated", |message| message["text"] == content && message["stale"] == false).await
     }
 
-    /// Waits until the list of chats shows this text by itself.
+    /// Waits until the list of chats shows this text without a manual refresh.
     async fn lists(&mut self, content: &str) -> anyhow::Result<()> {
         self.0.wait("preview", |chat| chat["text"] == content && chat["stale"] == false).await.map(drop)
     }
@@ -123,7 +124,7 @@ async fn chat(node: &Node) -> anyhow::Result<()> {
     ben.0.message("hi").await?;
     assert_eq!((ann.open(("ben", PERSON)).await?, ben.open(("ann", PERSON)).await?), (vec!["hi".to_owned()], vec!["hi".to_owned()]));
 
-    // A chat that was just opened asks once by itself. Of the later edits only events can tell.
+    // When a chat is opened, the SDK asks for edits once. It can learn of later edits only through events.
     for version in 1..=3 {
         let content = format!("edit {version}");
         assert_eq!(ann.edit(&id, &content).await?, Ok(json!(version.to_string())));
@@ -186,7 +187,8 @@ async fn edit_during(api: &Api, ids: &[String], deaths: impl Future<Output = any
         let mut pace = interval(Duration::from_millis(20));
         for number in 0.. {
             let is_last = over.load(Ordering::Relaxed) && number >= ids.len();
-            // After the deaths only one message changes. Clients must find the others, of which they may not have been told.
+            // After the deaths only one message changes. Clients must then also fetch the edits of the other messages, whose notices may have been
+            // lost.
             let place = if is_last { 0 } else { (number * 13 + number / 5) % ids.len() };
             let (content, version) = (format!("text {number}"), last[place].1);
             let began = Instant::now();
@@ -211,7 +213,7 @@ async fn edit_during(api: &Api, ids: &[String], deaths: impl Future<Output = any
     Ok(last.into_iter().map(|(content, _)| content).collect())
 }
 
-/// Checks that a client has these texts, and that the history and the list of edits have them through each of these APIs.
+/// Checks that a client shows these texts, and that each of the `apis` returns them in the history and in the list of edits.
 async fn all_have(texts: &[String], client: &mut Person, apis: &[Api]) -> anyhow::Result<()> {
     for content in texts {
         client.sees(content).await?;
@@ -314,7 +316,7 @@ async fn people_see_the_text_that_a_backup_brings_back() -> anyhow::Result<()> {
     to.send(ws_of(&node).await?)?;
     ben.0.tell(json!({"cmd": "backend", "addr": api.address()})).await?;
     ben.connect(&ws, "ben").await?;
-    // The version is smaller than the one that the SDK knows, and is taken all the same.
+    // The SDK accepts this version although it knows a higher one.
     assert_eq!(ben.sees("in the backup").await?["version"], "1", "{}", node.story());
     assert_eq!(ben.edit(&id, "after the restore").await?, Ok(json!("2")));
     assert_eq!(ben.chats().await?.0, "after the restore");

@@ -1,5 +1,5 @@
-//! Several backends. One of them refuses requests, breaks off, answers garbage and is late. It misses no message and does not delay the others.
-//! Operators see its state and can act on it.
+//! Tests webhooks with several backends. One of them refuses requests, drops connections, sends invalid answers, and answers late. It misses no
+//! message and does not delay the others. Operators see its state and can act on it.
 
 use std::time::Duration;
 

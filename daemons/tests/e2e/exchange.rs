@@ -34,7 +34,7 @@ async fn nobody_is_disconnected_by_a_roll_a_restart_or_a_reload() -> anyhow::Res
             let log = std::fs::read_to_string(node.dir().join("logs/gateway@0.log"))?;
             ensure!(log.matches("clients stayed connected").count() == 5, "programs were not exchanged");
             quiet.ping().await?;
-            ensure!(quiet.next().await? == Event::Pong, "it was told something else before");
+            ensure!(quiet.next().await? == Event::Pong, "the idle client got another event before the PONG");
             // A restarted worker learns of all connected clients.
             node.kill_and_wait("worker.push@0").await?;
             let mut friend = Client::connect(node.tcp().await?, &Login::new("friend")).await?;
@@ -87,7 +87,8 @@ async fn a_program_that_cannot_go_on_gives_way_to_the_one_before() -> anyhow::Re
     wk_testkit::until("the end of a gateway that is not to outlive its supervisor", ended).await
 }
 
-/// A program writes its state in its own format and in that of the previous release. In this test each program is one format ahead of the one before.
+/// A program writes its state in its own format and in that of the previous release. A fault switch sets the format of each new program. A difference
+/// of one is accepted, a larger one is refused.
 #[tokio::test]
 async fn programs_of_neighbouring_releases_take_over_from_each_other() -> anyhow::Result<()> {
     let ahead = tempfile::NamedTempFile::new()?;

@@ -1,4 +1,5 @@
-//! A backend decides about messages before they are sent. It refuses, changes, hangs, dies and comes back while clients send and daemons die.
+//! A backend decides about messages before they are sent. It refuses and changes messages. It also hangs, dies and comes back, while clients send and
+//! daemons die.
 
 use std::time::Duration;
 

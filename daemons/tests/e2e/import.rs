@@ -55,7 +55,8 @@ async fn same_log(old: &Original, node: &Node, login_uid: &str, channel_id: &str
     Ok(ours.len())
 }
 
-/// Starts an old server with data that the recorded data does not have: streams, commands, ids with special characters, binary payloads.
+/// Starts an old server with the recorded test data, plus cases that are missing there: streams, commands, ids with special characters, binary
+/// payloads.
 async fn original() -> anyhow::Result<Original> {
     let old = Original::start("").await?;
     old.add("user01@user02____cmd", 1, &json!({"from_uid": "user02"}))?;
@@ -146,7 +147,7 @@ async fn a_later_import_takes_only_what_is_new() -> anyhow::Result<()> {
         old.add("group01", 2, &json!({}))?;
     }
     old.change(|data| data["lists"]["group02/2/subscribers"] = json!(["user02"]));
-    // In the slot that the old server sometimes leaves out.
+    // Log the change in the slot that the old server sometimes omits from its answers.
     old.log(1, "CMDRemoveSubscribers", &json!({"channelId": "group02", "channelType": 2, "uids": ["user03"]}))?;
     let before = old.requests("");
     let (taken, state) = import(&node, &[&old.address()]).await?;

@@ -121,7 +121,7 @@ pub(crate) async fn check(api: &Api, pairs: usize, acked: &[Acked]) -> anyhow::R
             anyhow::ensure!(last.is_none_or(|l| l < number), "{right}: {number} after {last:?}");
             last = Some(number);
             let id = message["message_id"].as_i64().unwrap_or(0);
-            anyhow::ensure!(by_text.insert(text.clone(), (id, seq)).is_none(), "{text} stands twice");
+            anyhow::ensure!(by_text.insert(text.clone(), (id, seq)).is_none(), "{text} is stored twice");
         }
         for ack in acked.iter().filter(|a| a.pair == pair) {
             anyhow::ensure!(

@@ -1,4 +1,4 @@
-//! Conversations and commands of users, by the type of the channel, and after conversations were switched off for a while.
+//! Tests which users get conversations and commands: for each type of channel, and after conversations were switched off for a while.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ async fn send(api: &Api, channel: &str, kind: u8, command: u8) -> anyhow::Result
     api.must("/message/send", &body).await.map(drop)
 }
 
-/// Channel types of a user's conversations, and of the waiting commands.
+/// Channel types of a user's conversations, and channel types of the user's pending commands.
 type Has = (Vec<u64>, Vec<u64>);
 
 async fn has(api: &Api, uid: &str) -> anyhow::Result<Has> {

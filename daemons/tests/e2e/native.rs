@@ -62,7 +62,7 @@ async fn acknowledged_messages_survive_the_death_of_each_daemon() -> anyhow::Res
     check(&node.api()?, PAIRS, &acked).await.map_err(|e| e.context(node.story()))
 }
 
-/// An additional worker process takes over a share when it joins, and returns it when it leaves, under load.
+/// An additional worker process takes over some buckets when it joins, and returns them when it leaves. Both happen under load.
 #[tokio::test]
 async fn a_further_worker_takes_a_share_and_gives_it_back() -> anyhow::Result<()> {
     let mut node = Native::start("").await?;
@@ -112,7 +112,7 @@ async fn a_hung_worker_is_found_and_killed() -> anyhow::Result<()> {
     let name = named("worker.channel@0");
     node.stop(name)?;
     node.ended(name).await.map_err(|e| e.context(node.story()))?;
-    assert!(!note_of(&node, name).exists(), "who hangs is to blame itself");
+    assert!(!note_of(&node, name).exists(), "a hang does not count as a kill from outside");
     node.spawn(name)?;
     node.ready(name).await?;
     load.reach(load.count() + 100).await.map_err(|e| e.context(node.story()))?;

@@ -1,4 +1,4 @@
-//! Three whole nodes, set up as in `docs/cluster.md`. One serves, the others keep copies.
+//! Three whole nodes, set up as in `docs/cluster.md`. One node serves requests, and the others keep copies of its data.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
@@ -137,7 +137,7 @@ async fn a_node_with_data_gets_two_copies_and_each_of_them_brings_all_back() -> 
         let api = copy.api().await?;
         let (code, route) = api.get("/route").await?;
         ensure!(code == 200 && route.contains("copy.example.com:5100"), "each node names itself: {code} {route}");
-        ensure!(api.get("/health").await?.0 == 200 && api.history("ann", "g", 2).await?.len() == 2, "a copy passes questions on");
+        ensure!(api.get("/health").await?.0 == 200 && api.history("ann", "g", 2).await?.len() == 2, "a copy forwards requests");
         ensure!(copy.must_wkctl(&["nodes"]).await?.contains("keeps a copy"));
         for list in ["webhooks", "plugins"] {
             copy.must_wkctl(&[list]).await.context("the node that serves answers")?;
@@ -155,7 +155,7 @@ async fn a_node_with_data_gets_two_copies_and_each_of_them_brings_all_back() -> 
     })
     .await?;
 
-    // The machine that served is lost for good. Another node serves, with all stored data.
+    // The machine that served is lost permanently. Another node serves, with all stored data.
     first.kill_all().await?;
     let successor = served([(&second, 1002), (&third, 1003)]).await.with_context(|| format!("{}{}", second.story(), third.story()))?;
     ensure!(successor.api().await?.history("ann", "g", 2).await?.len() == 2);
@@ -261,7 +261,7 @@ async fn three_nodes_grow_to_five_and_go_back_to_three_while_people_chat() -> an
     let fifth = Node::start(&cluster(1005, port()?, &joins)).await?;
     send(&fourth, "dHdv").await?;
     whole(&first, &[1001, 1002, 1003, 1004, 1005]).await?;
-    ensure!(fifth.instance("gateway@0").await?.generation == 1, "a node that joins is no silent one: {}", fifth.story());
+    ensure!(fifth.instance("gateway@0").await?.generation == 1, "a joining node must not restart its gateway: {}", fifth.story());
 
     tokio::try_join!(first.kill_all(), fourth.kill_all())?;
     let successor = served([(&second, 1002), (&third, 1003), (&fifth, 1005)]).await.with_context(|| second.story())?;

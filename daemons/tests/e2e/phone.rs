@@ -21,8 +21,8 @@ fn add(old: &Original, skipped: u64, messages: u64) -> anyhow::Result<()> {
     (0..messages).try_for_each(|_| old.add("g", 2, &json!({"timestamp": 1_797_759_400})).map(drop))
 }
 
-/// Starts a node with a group that was imported from an original server. The users have read its first 60 messages. `log`: skipped sequences and
-/// messages.
+/// Starts a node with a group that was imported from an original server. The users have read its first 60 messages. Each pair in `log` is a number of
+/// sequences to skip, and a number of messages to add after them.
 async fn moved(log: &[(u64, u64)]) -> anyhow::Result<Node> {
     let (old, node) = (Original::start("").await?, Node::start(&Options::default()).await?);
     log.iter().try_for_each(|(skipped, messages)| add(&old, *skipped, *messages))?;
@@ -45,8 +45,8 @@ async fn send(api: &Api, messages: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Opens the group and scrolls up to its first message. All messages are shown once and in order. The phone sends no more requests than its SDK does
-/// for each page and each gap.
+/// Opens the group and scrolls up to its first message. All messages are shown once and in order. Also checks the number of requests: one for each
+/// page, and at most `REPETITIONS` for each gap.
 async fn read(phone: &mut Phone, habit: Habit, all: &[u64]) -> anyhow::Result<()> {
     let before = phone.questions();
     assert_eq!(phone.read("g", 2).await?, all, "{habit:?}");
@@ -94,7 +94,7 @@ async fn a_phone_that_knows_more_than_the_server_misses_nothing_new() -> anyhow:
         assert_eq!(phone.unread("g", 2), 14, "{habit:?}");
         phone.leave();
     }
-    // More messages than a phone gets after a login, so it has a second gap, on the page with the first one.
+    // Send more messages than a phone fetches after a login. The phone then has a second gap, on the same page as the first gap.
     send(&api, 50).await?;
     for (habit, phone) in &mut phones {
         phone.connect(&node).await?;

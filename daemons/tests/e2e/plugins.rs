@@ -1,4 +1,4 @@
-//! Plugins that use the original's published kit, unchanged, with a node and its clients.
+//! Tests plugins with a node and its clients. The plugins are built with the unchanged plugin kit of the original server.
 
 use std::time::Duration;
 
@@ -50,7 +50,7 @@ async fn a_plugin_has_pages_and_asks_the_node() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Group for messages that test whether workers and journal know a plugin. They learn of it shortly after its start.
+/// Group for probe messages, which show whether a plugin is active yet. A plugin becomes active shortly after its start.
 const TRIAL: &str = "trial";
 /// Output file of the plugin `archive`, in the folder of its node.
 const ARCHIVE: &str = "plugins/plugindata/wk.plugin.archive/archive";
@@ -109,7 +109,7 @@ async fn a_filter_corrects_and_refuses_what_clients_send() -> anyhow::Result<()>
         let reason = reason?;
         ensure!(reason == 11, "{reason}");
     }
-    // Messages of the previous process are decided before this one, and so before the rules change.
+    // Messages from before the restart are decided before this message. So none of them is still pending when the configuration changes.
     ensure!(outcome(&mut ann, "darn").await? == 11);
     // The configuration changes while the plugin runs.
     let config = json!({"forbidden": "end"}).to_string();

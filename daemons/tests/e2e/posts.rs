@@ -1,4 +1,5 @@
-//! Messages that applications send over HTTP: each one answered with 200 is in the history, at once and forever, whichever process hangs or dies.
+//! Tests messages that backends send over HTTP. Each message that was answered with 200 is in the history at once, and stays there, whichever process
+//! hangs or dies.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -83,7 +83,7 @@ async fn own_programs(options: &Options) -> anyhow::Result<(Node, tempfile::Temp
     Ok((Node::start_with_env(options, &[("WK_BIN_DIR", &dir.path().to_string_lossy())]).await?, dir))
 }
 
-/// A downgrade to 0.1, which cannot read data of newer features.
+/// A downgrade to release 0.1 is refused, because that release cannot read data of a newer feature level.
 #[tokio::test]
 async fn nothing_is_ended_for_a_program_that_cannot_read_the_data() -> anyhow::Result<()> {
     let (node, dir) = own_programs(&Options::default()).await?;
@@ -133,7 +133,7 @@ async fn the_first_bad_worker_ends_the_roll_and_messages_go_on() -> anyhow::Resu
         let kept: BTreeMap<String, u64> =
             before.iter().filter(|(name, _)| *name != "worker.user@0").map(|(n, g)| (n.clone(), *g)).collect();
         ensure!(others(&node.status().await?) == kept, "the others stayed: {:?}", workers(&node.status().await?));
-        // The error message contains the command that continues.
+        // The error message contains the command that resumes the roll.
         let command = err.split("to go on: wkctl ").nth(1).context("no command to go on")?;
         let args: Vec<&str> = command.split_whitespace().chain(["--min-ready", "300ms"]).collect();
         let text = node.must_wkctl(&args).await?;

@@ -1,4 +1,4 @@
-//! New connections while gateway and api are replaced again and again. The supervisor keeps the sockets, so no client is refused.
+//! Opens new connections while gateway and api are replaced again and again. The supervisor keeps the sockets, so no client is refused.
 //!
 //! `WK_ROLLS` and `WK_ROLL_RATE` (connections per second) make a manual run longer and harder.
 
@@ -21,8 +21,8 @@ use crate::nodes::MACHINE;
 
 const ROLLS: u32 = 4;
 const RATE: u32 = 200;
-/// Largest number of connections that wait for an answer. A machine that is too slow gets no further ones, because it would prove nothing about
-/// refused connections.
+/// Largest number of connections that wait for an answer. At this limit the test opens no more, because failures on an overloaded machine would prove
+/// nothing.
 const TOGETHER: usize = 16;
 
 /// Results of the connections to one port.
@@ -33,8 +33,8 @@ struct Tally {
     failed: Vec<(Instant, String)>,
 }
 
-/// Longer pauses of the test itself are recorded. Connections that fail during them are ignored, because the gateway waits only half a second for the
-/// first bytes of a client.
+/// Pauses of the test itself that are longer than this are recorded. Connections that fail during them are ignored, because the gateway waits only
+/// half a second for the first bytes of a client.
 const STALL: Duration = Duration::from_millis(250);
 
 type Shared = Arc<Mutex<Tally>>;

@@ -48,7 +48,7 @@ async fn the_published_sdk_shows_the_first_message_of_the_readme() -> anyhow::Re
     Ok(())
 }
 
-/// Starts the backend of a page on another port than the printed one. It ends when the result is dropped.
+/// Starts an example backend from a guide, on a free port instead of the printed `port`. The backend ends when the result is dropped.
 async fn backend(text: &str, port: &str) -> anyhow::Result<(Place, tokio::process::Child)> {
     let place = Place::new()?;
     ensure!(text.contains(port), "{text}");
@@ -101,7 +101,7 @@ async fn phones_learn_of_the_printed_edits_from_the_printed_backend() -> anyhow:
         let message = json!({"from_uid": "ann", "channel_id": "team", "channel_type": 2, "payload": payload});
         ids.push(api.must("/message/send", &message).await?["data"]["message_id"].to_string());
     }
-    // A phone asks with the largest version in its table of extras.
+    // A phone sends the highest `extra_version` that it has stored.
     let changes_for = async |uid: &str, version: &Value| {
         let asked = json!({"channel_id": "team", "channel_type": 2, "extra_version": version, "limit": 100}).to_string();
         let mut curl = Command::new("curl");
@@ -133,7 +133,7 @@ async fn phones_learn_of_the_printed_edits_from_the_printed_backend() -> anyhow:
     Ok(())
 }
 
-/// The printed plugins are those that the tests of plugins run.
+/// The plugins printed in the guide must be identical to those that the tests run.
 #[test]
 fn the_guide_prints_the_plugins_that_are_tested() -> anyhow::Result<()> {
     for name in ["filter", "assistant"] {

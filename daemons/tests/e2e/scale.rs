@@ -1,4 +1,5 @@
-//! `wkctl scale` under load: new processes take over their share, and messages keep flowing in order. Nothing is lost, and no client is disconnected.
+//! `wkctl scale` under load: new processes take over their share of the buckets, and messages keep flowing in order. Nothing is lost, and no client
+//! is disconnected.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -162,7 +163,8 @@ async fn units_of_every_pool_come_and_go_under_load_and_no_client_notices() -> a
     outcome.map_err(|e: anyhow::Error| e.context(node.story()))
 }
 
-/// A unit that is killed while its share arrives continues after its restart by systemd. One that is killed while it leaves is replaced.
+/// A worker that is killed while it takes over buckets continues after systemd has restarted it. If a worker is killed while it hands over its
+/// buckets, the remaining worker takes them.
 #[tokio::test]
 async fn a_unit_that_is_killed_while_its_share_moves_loses_nothing() -> anyhow::Result<()> {
     let mut node = Native::start("").await?;

@@ -1,4 +1,4 @@
-//! A backend that has the members of its channels. The node reads them from there.
+//! Tests `datasource.pull`: the node reads the members of channels from the backend.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use wk_testkit::client::{Client, Login};
 use wk_testkit::node::{Node, Options};
 use wk_testkit::sink;
 
-/// Answers by command. Without an answer the request fails.
+/// Answer of the backend to each command. A command without an entry fails.
 type Lists = Arc<Mutex<BTreeMap<&'static str, Value>>>;
 
 async fn reason(client: &mut Client, group: &str, number: &str) -> anyhow::Result<u8> {
@@ -43,7 +43,7 @@ async fn members_come_from_the_backend() -> anyhow::Result<()> {
     let mut ann = Client::connect(node.tcp().await?, &Login::new("ann")).await?;
     let mut ben = Client::connect(node.tcp().await?, &Login::new("ben")).await?;
     let mut eve = Client::connect(node.tcp().await?, &Login::new("eve")).await?;
-    assert_eq!(reason(&mut ann, "g", "n0").await?, 15, "a backend that fails makes nobody a stranger");
+    assert_eq!(reason(&mut ann, "g", "n0").await?, 15, "a failing backend gives \"try again\", not \"no member\"");
 
     let members = |uids: Value| {
         BTreeMap::from([

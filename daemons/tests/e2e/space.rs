@@ -97,7 +97,7 @@ async fn fill(written_mb: usize, limit_mb: u64) -> anyhow::Result<(u64, u64)> {
     Ok((largest, size(&folder)))
 }
 
-/// Checks that every conversation shows the newest messages, and counts all that are left.
+/// Checks that every conversation shows its newest messages, and that its unread count equals the number of remaining messages.
 async fn shows_what_is_there(api: &Api) -> anyhow::Result<()> {
     let deadline = Instant::now() + wk_testkit::PATIENCE;
     let seq = |message: &Value| message["message_seq"].as_u64().unwrap_or(0);

@@ -1,4 +1,4 @@
-//! Start of a node: the table of times, the rollback that names the failed component, many slot groups.
+//! Tests the start of a node: its output, the error message after a failed start, and a start with many slot groups.
 
 use wk_testkit::node::{Node, Options};
 

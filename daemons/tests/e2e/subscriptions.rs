@@ -1,4 +1,4 @@
-//! Data channels: a subscriber gets all messages there, whichever process dies.
+//! A subscriber of a data channel gets all its messages, whichever process dies.
 
 use serde_json::json;
 use wk_testkit::PATIENCE;

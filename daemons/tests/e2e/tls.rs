@@ -60,7 +60,7 @@ async fn people_chat_through_a_change_of_certificates() -> anyhow::Result<()> {
     let route = Api::sealed(&https, &old.pem())?.get("/route").await?;
     assert!(route.0 == 200 && route.1.contains("wss://"), "{route:?}");
 
-    // Half a renewal: the old certificate stays in use, and the status shows the problem.
+    // Replace only the certificate, not its key. The old certificate stays in use, and the status shows the problem.
     replace(&chain, &new_pair.0)?;
     let said = node.must_wkctl(&["reload"]).await?;
     assert!(said.contains("the certificate is read again") && said.contains("is refused, the one before is used on: the key in"), "{said}");
@@ -92,7 +92,7 @@ async fn people_chat_through_a_change_of_certificates() -> anyhow::Result<()> {
     let sessions = node.api().await?.must("/user/onlinestatus", &json!(["ann", "ben", "cat"])).await?;
     assert_eq!(sessions.as_array().map(Vec::len), Some(3), "{sessions}");
     for user in [&mut ann, &mut ben] {
-        assert!(user.seen("status").is_empty(), "a client that has connected again says so");
+        assert!(user.seen("status").is_empty(), "a new status means that the client has reconnected");
     }
     Ok(())
 }

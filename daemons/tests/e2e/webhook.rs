@@ -45,7 +45,7 @@ fn absent(events: &[Value]) -> BTreeMap<String, Vec<String>> {
     events.iter().map(|event| (event["client_msg_no"].as_str().unwrap_or_default().to_owned(), uids(event))).collect()
 }
 
-/// Returns the presence events of each user, came (true) or left, without repetitions.
+/// Returns the presence events of each user, online (true) or offline (false), without repetitions.
 fn presence(events: &[Value]) -> BTreeMap<String, Vec<bool>> {
     let mut users: BTreeMap<String, Vec<bool>> = BTreeMap::new();
     for event in events.iter().filter_map(Value::as_str) {
@@ -80,7 +80,7 @@ async fn hears_all(sink: &Sink, users: u32) -> anyhow::Result<()> {
     .await?;
     sink.wait_for(ONLINE, |events| {
         let presence = presence(events);
-        // Events from the last moment before a worker's death may arrive twice, as a group. The last one is correct.
+        // Events from the last moment before a worker's death may be repeated as a sequence. The last event always shows the current state.
         all(&|n| presence.get(&format!("u{n}")).is_some_and(|heard| heard.first() == Some(&true) && heard.last() == Some(&false)))
     })
     .await?;
@@ -134,7 +134,7 @@ async fn a_phone_that_sleeps_rings_once_for_each_message() -> anyhow::Result<()>
             sink.wait_for(OFFLINE, |events| told(events).len() >= told_by_then.len()).await.map_err(|e| e.context(node.story()))?;
         assert_eq!(told(&events), told_by_then);
     }
-    // It still gets what it has missed.
+    // The phone still gets the messages when it reads again.
     assert_eq!([phone.message().await?.client_msg_no, phone.message().await?.client_msg_no], ["first", "second"]);
     Ok(())
 }
@@ -194,7 +194,7 @@ async fn a_published_library_accepts_the_signatures() -> anyhow::Result<()> {
         sink.wait(|messages| messages.len() >= 5).await?;
     }
     let is_signed = |sink: &Sink| sink.requests().iter().filter(|request| request.headers.contains_key("webhook-signature")).count();
-    anyhow::ensure!(is_signed(&plain) == 0, "the endpoint of httpAddr gets what it always got");
+    anyhow::ensure!(is_signed(&plain) == 0, "requests to httpAddr stay unsigned");
     for request in signed.requests() {
         for secret in [old, new] {
             anyhow::ensure!(sdk::verify(secret, &request).await? == "accepted", "{request:?}");

@@ -1,5 +1,5 @@
-//! The whole path with unusual settings: every window at one item, so that a cycle of processes would block if it could, and all pools in one
-//! process.
+//! Tests the whole path of a message with unusual settings. With send windows of one item, a possible deadlock between processes would show. The
+//! other test runs all pools in one process.
 
 use serde_json::json;
 use wk_testkit::client::{Client, Login};

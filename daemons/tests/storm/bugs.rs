@@ -1,4 +1,4 @@
-//! Brings back fixed bugs, one at a time. The checker must find each of them, because otherwise a clean run of the other scenarios would prove
+//! Enables fixed bugs again, one at a time. The checker must find each of them, because otherwise a clean run of the other scenarios would prove
 //! nothing.
 
 use anyhow::{Context as _, ensure};

@@ -15,7 +15,7 @@ pub(crate) struct Evidence<'a> {
     pub plan: &'a Plan,
     /// By source number.
     pub sources: &'a [Source],
-    /// By channel number, ascending.
+    /// Log of each channel, by channel number. The entries are sorted by sequence.
     pub logs: &'a [Vec<Entry>],
     pub sink: &'a [Notified],
 }
@@ -75,18 +75,18 @@ impl Violation {
             Self::AnsweredTwice { .. } => "answered twice",
             Self::Refused { .. } => "refused",
             Self::Lost { .. } => "acknowledged but lost",
-            Self::AckDiffers { .. } => "acknowledged otherwise than stored",
+            Self::AckDiffers { .. } => "acknowledgement differs from the log",
             Self::Sequence { .. } => "gap or duplicate in sequence",
             Self::StoredTwice { .. } => "stored twice",
             Self::SharedId { .. } => "one id for two messages",
             Self::Stranger { .. } => "stranger in the log",
             Self::SenderOrder { .. } => "order of a sender",
             Self::NotDelivered { .. } => "not delivered",
-            Self::Phantom { .. } => "delivered but not stored so",
+            Self::Phantom { .. } => "delivery differs from the log",
             Self::Echoed { .. } => "sent back to its sender",
             Self::DeliveryOrder { .. } => "order of deliveries",
             Self::NotNotified { .. } => "not in the sink",
-            Self::NotifiedPhantom { .. } => "in the sink but not stored so",
+            Self::NotifiedPhantom { .. } => "in the sink but differs from the log",
             Self::Conversations { .. } => "conversations",
         }
     }
@@ -147,7 +147,7 @@ pub(crate) fn check(evidence: &Evidence<'_>) -> Findings {
     findings
 }
 
-/// Place of each stored message: channel, id, sequence.
+/// Channel, id and sequence of each stored message.
 type Stored = HashMap<Key, (usize, i64, u64)>;
 
 fn check_logs(evidence: &Evidence<'_>, findings: &mut Findings) -> Stored {

@@ -123,10 +123,10 @@ async fn kicked(uid: String, number: usize, mut old: Client) -> anyhow::Result<(
         match old.next_within(left).await? {
             Some(Event::Disconnect(KICKED, _)) => told = true,
             Some(Event::Closed) => {
-                ensure!(told, "{uid}: connection before login {number} was closed without a word");
+                ensure!(told, "{uid}: connection before login {number} was closed without a DISCONNECT");
                 return Ok(());
             }
-            None => anyhow::bail!("{uid}: {KICKED_WITHIN:?} after login {number} the connection before it lives (told: {told})"),
+            None => anyhow::bail!("{uid}: {KICKED_WITHIN:?} after login {number} the old connection is still open (DISCONNECT: {told})"),
             Some(other) => anyhow::bail!("{uid}: {other:?} on a connection that is being kicked"),
         }
     }

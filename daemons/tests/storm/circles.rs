@@ -1,5 +1,5 @@
-//! Circles of users who send, edit, join, leave, read, delete and fetch commands while processes die. No other user uses the channels of a circle,
-//! and each operation is repeated until it is answered. So the correct answers for all its users are known from the model.
+//! A *circle* is a small, closed set of users who send, edit, join, leave, read, delete and fetch commands while processes die. No other user uses
+//! the channels of a circle, and each operation is repeated until it is answered. So the correct answers for all its users are known from the model.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::texts::{Texts, shown as texts_of};
 pub(crate) const PREFIX: &str = "circle";
 const USERS: usize = 4;
 const GROUPS: usize = 3;
-/// Pause between two operations, so that the load comes from the other users.
+/// Pause between two operations, so that circles add little to the load.
 const PAUSE: Duration = Duration::from_millis(25);
 /// Number of newest messages that are requested.
 const RECENT: usize = 3;
@@ -35,7 +35,7 @@ pub(crate) struct Circle {
     dice: Dice,
     model: Model,
     texts: Texts,
-    /// Timeout until an operation is answered and its result is visible, whichever process dies.
+    /// Time within which an operation must be answered and its result must be visible, even if a process dies.
     patience: Duration,
     /// Number of operations.
     pub operations: u64,
@@ -256,7 +256,7 @@ impl Circle {
     }
 }
 
-/// Names a channel in a request. `uid`: who asks, unless the channel is of two others.
+/// Sets user and channel in a request. The user is `uid`. In a person channel of two other users, it is the first of them.
 fn name(request: &mut Value, uid: &str, channel: &ChannelKey) {
     let pair = person_parts(&channel.id).filter(|(one, other)| channel.kind == ChannelType::PERSON && ![*one, *other].contains(&uid));
     let uid = pair.map_or(uid, |(one, _)| one);
@@ -278,7 +278,7 @@ fn shown(uid: &str, seen: &Seen) -> Value {
     json!([outside(uid, &seen.channel), seen.channel.kind.0, seen.unread, seen.read_to, recent])
 }
 
-/// Returns the same fields of an actual answer.
+/// Returns the fields that [`shown`] returns, but from an actual answer.
 fn essence(conversation: &Value) -> Value {
     let [id, kind, unread, read] = ["channel_id", "channel_type", "unread", "readed_to_msg_seq"].map(|name| conversation[name].clone());
     json!([id, kind, unread, read, seqs(&conversation["recents"])])

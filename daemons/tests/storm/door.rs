@@ -1,4 +1,4 @@
-//! Addresses for connections: those of one node, or of any of several nodes.
+//! Finds the addresses (*doors*) to which clients connect, on a single node or on one of several nodes.
 
 use std::future::pending;
 use std::net::SocketAddr;
@@ -48,7 +48,7 @@ impl Doors {
         }
     }
 
-    /// Whether the node still returns this address.
+    /// Whether the node of this address still answers `/route`.
     pub(crate) async fn is_open(&self, door: &Door) -> bool {
         match self {
             Self::One(_) => true,

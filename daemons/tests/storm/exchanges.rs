@@ -37,7 +37,8 @@ enum Beside {
 }
 use Beside::{Kill, Nothing, Scale};
 
-/// Fault of the exchange (`daemons/shared/lifecycle/src/reexec/fault.rs`), expected result, and additional fault. Each run includes the first ones.
+/// Each entry has the fault to inject into the exchange (`daemons/shared/lifecycle/src/reexec/fault.rs`), the expected result, and an additional
+/// fault. A run with few rounds uses only the first entries.
 const EXCHANGES: [(&str, Outcome, Beside); 30] = [
     ("none", Done, Kill("worker.push@0")),
     ("pack:error", Done, Kill("worker.user@0")),

@@ -1,4 +1,4 @@
-//! Strikes with faults at random moments, and waits until they are repaired.
+//! Injects faults at random moments, and waits until the node has recovered.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ const CALM_MS_MAX: usize = 600;
 /// Longest pause between two faults that belong together.
 const APART_MS_MAX: usize = 150;
 
-/// Time for which a process is stopped before the one behind it is killed.
+/// Time for which the first process of [`Fault::Behind`] is stopped before the second one is killed.
 const STOPPED: Duration = Duration::from_millis(800);
 
 /// A fault of the node.
@@ -67,7 +67,7 @@ pub(crate) struct Repair {
     pub flowing_us: u64,
 }
 
-/// Strikes after a random pause, and waits until the instances are ready again and every source gets acknowledgements.
+/// Injects a fault after a random pause, and waits until the instances are ready again and every source gets acknowledgements.
 ///
 /// # Errors
 /// The node does not come back, a hang is not repaired in time, or a source gets no acknowledgement any more.
@@ -107,7 +107,7 @@ pub(crate) async fn strike(storm: &Storm, fault: Fault, dice: &mut Dice) -> anyh
         Fault::Behind(front, name) => {
             let (front, victim) = (Victim::find(storm, front).await?, Victim::find(storm, name).await?);
             front.signal(Signal::SIGSTOP)?;
-            // Long enough for items to pile up before the stopped process, but not so long that it counts as hanging.
+            // Long enough for items to queue up for the stopped process, but not so long that it counts as hanging.
             tokio::time::sleep(STOPPED).await;
             struck_us = field.now_us();
             let killed = victim.signal(Signal::SIGKILL);

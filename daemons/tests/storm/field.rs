@@ -1,4 +1,5 @@
-//! Shared state of the sources, the sink and the driver of a storm: the clock, the phase, the records.
+//! State that all tasks of a storm test share: the clock, the phase, and the records. *Sources* (clients and backends) record what they send and
+//! receive. The *sink* records the webhooks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -15,7 +16,7 @@ use crate::record::{Answer, Got, Notified, Sent, Source};
 pub(crate) enum Phase {
     /// Sources send and receive.
     Send,
-    /// Sources only receive, and wait for open answers.
+    /// Sources only receive, and wait for outstanding answers.
     Drain,
     /// Sources end.
     Stop,
@@ -27,7 +28,7 @@ pub(crate) struct Field {
     pub plan: Plan,
     began: Instant,
     phase: AtomicU8,
-    /// Records by source number. The source's task writes them, the driver reads them.
+    /// Records by source number. The source's task writes them, and the test reads them.
     sources: Vec<Mutex<Source>>,
     sink: Mutex<Vec<Notified>>,
     /// Time at which the newest acknowledged message of each source was sent. Unit: µs of the run, 0: none yet.
@@ -127,7 +128,7 @@ impl Field {
         self.fresh.iter().filter(|sent_us| sent_us.load(Ordering::Relaxed) > since_us).count()
     }
 
-    /// Describes the open messages of a source and its last disconnect, for the output of failing storms.
+    /// Describes the unanswered messages of a source and its last disconnect, for the output of failing storms.
     pub(crate) fn stands(&self, source: usize) -> String {
         let (now_us, record) = (self.now_us(), self.sources[source].lock());
         let ago = |us: &u64| Duration::from_micros(now_us.saturating_sub(*us));
@@ -136,7 +137,7 @@ impl Field {
             .map(|(at, sent)| format!("{source}/{at} to {:?} {:.1?} ago", self.plan.channels[sent.channel], ago(&sent.at_us)))
             .collect();
         let away = record.away.last().map(|(from, to)| (ago(from), ago(to)));
-        format!("source {source} waits for the answer to {open:?}, was away {away:.1?} ago")
+        format!("source {source} waits for the answer to {open:?}; last disconnect (start, end): {away:.1?} ago")
     }
 
     /// Returns the number of reconnects of all sources.
@@ -153,7 +154,7 @@ impl Field {
         (self.sources.iter().map(|s| s.lock().clone()).collect(), self.sink.lock().clone())
     }
 
-    /// Returns the number of records of any kind. It grows as long as messages move.
+    /// Returns the number of records of any kind. It grows as long as messages or answers arrive.
     pub(crate) fn volume(&self) -> u64 {
         let sources: u64 = self.sources.iter().map(|s| s.lock().got.len() as u64).sum();
         sources + self.sink.lock().len() as u64 + *self.answers.borrow()
@@ -162,7 +163,7 @@ impl Field {
     /// Waits until every source that still sends has an acknowledgement for a message that it sent after `since_us`.
     ///
     /// # Errors
-    /// The sources that have none within `limit`.
+    /// Returns the sources that have no such acknowledgement within `limit`.
     pub(crate) async fn flowing(&self, since_us: u64, limit: Duration) -> Result<(), Vec<usize>> {
         let behind = || -> Vec<usize> {
             (0..self.fresh.len())
@@ -173,7 +174,7 @@ impl Field {
         self.progress(limit, || behind().is_empty()).await.then_some(()).ok_or_else(behind)
     }
 
-    /// Waits until every send is answered or its source has ended. False: some are still open after `limit`.
+    /// Waits until every send is answered or its source has ended. Returns false if some sends are still unanswered after `limit`.
     pub(crate) async fn all_answered(&self, limit: Duration) -> bool {
         let open = |s: &Mutex<Source>| {
             let record = s.lock();

@@ -43,7 +43,7 @@ pub(crate) async fn run(run: &Run) -> anyhow::Result<()> {
     archived(&node, &stored.difference(&before).cloned().collect()).await
 }
 
-/// Returns the places of all messages in the channels of the plan.
+/// Returns channel and sequence of all messages in the channels of the plan.
 async fn places(node: &Node, plan: &Plan) -> anyhow::Result<BTreeSet<MessageKey>> {
     let (api, mut places) = (node.api().await?, BTreeSet::new());
     for (number, channel) in plan.channels.iter().enumerate() {
@@ -56,7 +56,7 @@ async fn places(node: &Node, plan: &Plan) -> anyhow::Result<BTreeSet<MessageKey>
     Ok(places)
 }
 
-/// Returns the internal id of two people, whose uids are sorted.
+/// Returns a name for the channel of two people: their uids in sorted order.
 fn pair(one: &str, other: &str) -> String {
     format!("{}@{}", one.min(other), one.max(other))
 }

@@ -22,7 +22,7 @@ use crate::poison::POISONER;
 use crate::record::{Entry, Key, Notified};
 use crate::source::{Talker, backend, stuck};
 
-/// Timeout of open sends. A SEND is always answered within 5 s.
+/// Time to wait for the answers to outstanding sends. A SEND is always answered within 5 s.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(15);
 /// Groups that are created in parallel.
 const GROUPS_AT_ONCE: usize = 40;
@@ -91,7 +91,7 @@ impl Load {
         Ok(load)
     }
 
-    /// Stops the sending, waits until all messages have arrived, or until there was no progress for `silence`, and checks the records.
+    /// Stops sending, and waits until all messages have arrived or there was no progress for `silence`. Then checks the records.
     pub(crate) async fn end(&mut self, silence: Duration) -> anyhow::Result<Findings> {
         self.field.set_phase(Phase::Drain);
         self.field.all_answered(ANSWERS_WITHIN).await;
@@ -101,7 +101,8 @@ impl Load {
         findings
     }
 
-    /// Ends all circles and checks their data. Checks again after `rebuilt`, which restores missing conversations: none may have been missing.
+    /// Ends all circles and checks their data. Then runs `rebuilt`, which creates missing conversations, and checks again: the rebuild must change
+    /// nothing.
     pub(crate) async fn end_circles(&mut self, rebuilt: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
         let mut circles = Vec::new();
         while let Some(circle) = self.circles.join_next().await {

@@ -1,11 +1,15 @@
-//! Storms: kills and stops real processes under load. Independent recorders watch, and a checker compares all records with the log.
-//! Run by `cargo xtask storm [--seed N] [--rounds N] [--scenario NAME]`, which builds the binaries and sets `WK_BIN_DIR`, `WK_STORM_SEED`,
-//! `WK_STORM_ROUNDS` and `WK_STORM_SCENARIO`. Without them each scenario runs its default number of rounds with seed 1. Scenarios whose faults are
-//! part of another one run only when they are named. `nodes` and `original` need root, and take `--fault NAME` and `--limit MS`.
+//! A *storm* is a test that kills and stops real processes under load. Clients and backends record what they see, and a checker compares all records
+//! with the log.
 //!
-//! Planes: the plan (all participants, generated from the seed), sources (connections and backends that record what they see), circles
-//! (users whose conversations are known), the load (all of these), the field (the records), faults, the checker (pure), the report.
-//! Deliberately absent: any access to the internals of the daemons. Only data that clients, backends and operators can see counts.
+//! Run by `cargo xtask storm [--seed N] [--rounds N] [--scenario NAME]`, which builds the binaries and sets `WK_BIN_DIR`, `WK_STORM_SEED`,
+//! `WK_STORM_ROUNDS` and `WK_STORM_SCENARIO`. Without them, each scenario runs its default number of rounds with seed 1. A scenario whose faults
+//! are also part of another scenario runs only when it is named. `nodes` and `original` need root, and take `--fault NAME` and `--limit MS`.
+//!
+//! Modules: `plan` generates all participants from the seed. `source` has the connections and backends that record what they see. `circles` has users
+//! whose conversations are checked against a model. `load` runs all of these, and `field` holds their records. `faults` injects the faults, `check`
+//! compares the records with the log, and `report` prints the result.
+//!
+//! Deliberately absent: any access to the internals of the daemons. The checks use only data that clients, backends and operators can see.
 
 mod bugs;
 mod check;
@@ -44,7 +48,8 @@ fn number(name: &str, default: u64) -> anyhow::Result<u64> {
     }
 }
 
-/// Returns the run of a scenario. `None`: another scenario was requested, or the scenario `whole` has the same faults.
+/// Returns the run of a scenario. Returns `None` if another scenario was requested. If none was requested, also returns `None` for a scenario that is
+/// part of the larger scenario `whole`.
 fn run(scenario: &'static str, rounds: usize, whole: Option<&str>) -> anyhow::Result<Option<Run>> {
     let env = Env::process();
     let wanted = env.get("WK_STORM_SCENARIO").filter(|wanted| !wanted.is_empty());

@@ -1,4 +1,4 @@
-//! Three whole nodes while one of them dies, hangs or loses its network. Clients and backends behave like apps: they ask any known node for an
+//! Runs three whole nodes while one of them dies, hangs or loses its network. Clients and backends behave like apps: they ask any known node for an
 //! address, repeat messages that were not acknowledged, and read missed ones. Clients of the other nodes stay connected.
 
 mod faults;
@@ -49,19 +49,19 @@ const FAULTS: [Fault; 22] = [
     Fault::PowerCutOfAll,
     Fault::Scale,
 ];
-/// Faults with the settings of the original. Tests with a single node cover these settings otherwise.
+/// Faults for the run with the settings of the original server. Kills are enough here, because tests with a single node cover the rest.
 const DEATHS: [Fault; NODES] = [Fault::KillNode(0), Fault::KillNode(1), Fault::KillNode(2)];
 /// Longest time without an acknowledgement, unless `WK_STORM_LIMIT_MS` is set. Unit: ms.
 const LIMIT_MS: u64 = 5_000;
-/// The limit for unoptimized programs. Three such nodes use two cores completely, so it only shows that another node serves at all.
+/// The limit for unoptimized programs. Three such nodes use two cores completely, so this limit only checks that another node takes over at all.
 const LIMIT_DEV_MS: u64 = 30_000;
 /// Every source must get an acknowledgement within this time after a fault.
 const FLOW_WITHIN: Duration = Duration::from_secs(90);
 /// Time for which a backend and a client repeat a request.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// Pause of the machine itself above which a long pause of the server proves nothing.
+/// If the test machine itself stalls for longer than this, a long pause of the server proves nothing.
 const STILL_MAX: Duration = Duration::from_millis(300);
-/// Number of times that a fault is then repeated.
+/// Maximum number of attempts of a fault when the machine stalls.
 const AGAIN_MAX: usize = 3;
 
 pub(crate) async fn run(run: &Run) -> anyhow::Result<()> {
@@ -75,7 +75,7 @@ pub(crate) async fn original(run: &Run) -> anyhow::Result<()> {
 
 async fn strikes(run: &Run, settings: Settings, faults: &[Fault]) -> anyhow::Result<()> {
     if !nix::unistd::geteuid().is_root() {
-        wk_testkit::skip("three machines on one need root");
+        wk_testkit::skip("simulating three machines needs root");
         return Ok(());
     }
     let network = Network::new(number(NODES - 1))?;
@@ -109,7 +109,7 @@ async fn strikes(run: &Run, settings: Settings, faults: &[Fault]) -> anyhow::Res
     Ok(())
 }
 
-/// Repeats a fault until the machine itself had no pause, or the pause of the server was short anyway.
+/// Runs a fault, and checks that the pause of the server is within `limit`. If it is longer, but the machine itself has stalled, repeats the fault.
 async fn fair(lab: &mut Lab, field: &Field, fault: Fault, limit: Duration, still: &Still) -> anyhow::Result<Repair> {
     for again in 1.. {
         still.longest();
@@ -151,14 +151,14 @@ async fn round(lab: &mut Lab, field: &Field, fault: Fault) -> anyhow::Result<Rep
     ensure!(!fault.moves(home) || now == serves, "node {} serves, and node {} did before the other one came back", id(now), id(serves));
     ensure!(
         fault.moves(home) || fault.disconnects(home, home) || now == home,
-        "node {} serves now, and nothing had happened to the one before",
+        "node {} serves now, although the fault did not affect the node that served before",
         id(now)
     );
     let returned = before.iter().zip(field.stands_at()).filter(|((node, times), (_, now))| now > times && !fault.disconnects(*node, home));
     let returned: Vec<usize> = returned.map(|((node, _), _)| *node).collect();
     ensure!(
         returned.is_empty() || lab.shares_a_gateway(),
-        "clients of nodes {returned:?} were disconnected, to which nothing had happened; node {} served",
+        "clients of nodes {returned:?} were disconnected, although the fault did not affect these nodes; node {} served",
         id(home)
     );
     Ok(Repair { fault: fault.name(), struck_us, ready_us, flowing_us })

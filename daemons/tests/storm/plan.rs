@@ -59,7 +59,7 @@ pub(crate) struct Conn {
 pub(crate) enum Channel {
     /// Two users.
     Person(usize, usize),
-    /// Members with a connection, and members without.
+    /// A group. `members` have a connection, and the `offline` members have none.
     Group { id: String, members: Vec<usize>, offline: Vec<String> },
 }
 
@@ -88,9 +88,9 @@ pub(crate) struct Plan {
     pub channels: Vec<Channel>,
     /// Number of sources that send through the API.
     pub backends: usize,
-    /// Connections may end. They are opened again, and repeat messages without an answer.
+    /// Connections may end. Clients then reconnect, and repeat their unanswered messages.
     pub returns: bool,
-    /// After a reconnect they also read the history, so that no message may be missing.
+    /// After a reconnect, clients also read the history, so that no message may be missing.
     pub catches_up: bool,
     /// Number of circles of users whose conversations are checked.
     pub circles: usize,
@@ -112,7 +112,7 @@ struct Size {
 
 impl Plan {
     /// 64 connections of 48 users (16 of them with two devices), 120 person channels, 80 groups, 2 backends. They send about 1,600 messages per
-    /// second, which does not saturate the machine. So a pause is caused by the server.
+    /// second, which does not saturate the machine. So any pause comes from the server, not from overload.
     pub(crate) fn new(seed: u64) -> Self {
         let size = Size { users: 48, conns: 64, persons: 120, groups: 80, backends: 2, circles: 6 };
         Self::sized(seed, &size, Duration::from_millis(40))

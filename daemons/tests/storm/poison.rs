@@ -12,9 +12,9 @@ use crate::storm::Storm;
 
 /// Prefix of the senders of messages that crash workers. They are not users of the plan, so the records of the load are not affected.
 pub(crate) const POISONER: &str = "poisoner";
-/// Pools that each get a message that crashes their workers.
+/// Pools to test. Each gets one message that crashes its worker.
 const POOLS: [&str; 3] = ["user", "channel", "push"];
-/// Two crashes, two restarts (the second one with a short backoff), and the timeout of the SEND.
+/// Time limit for the refusal. It covers two crashes, two restarts (the second one with a short backoff), and the timeout of the SEND.
 const REFUSED_WITHIN: Duration = Duration::from_secs(15);
 /// Reason of a message that has crashed two workers.
 const SYSTEM_ERROR: u8 = 15;
@@ -41,7 +41,7 @@ pub(crate) async fn run(run: &Run) -> anyhow::Result<()> {
     run.judge(storm, &[], broken).await.map(drop)
 }
 
-/// Sends the message for this pool. It is message `number` of this kind on the node.
+/// Sends the message that crashes the worker of this pool. `number` counts these messages on the node, including this one.
 async fn send(storm: &Storm, pool: &str, number: usize) -> anyhow::Result<()> {
     let tcp = storm.node.tcp().await?;
     let target_uid = format!("target-{pool}");
@@ -62,7 +62,7 @@ async fn send(storm: &Storm, pool: &str, number: usize) -> anyhow::Result<()> {
     quarantined(storm, number).await?;
     // Everything else continues, also between these two users and in this channel.
     let now = storm.field.now_us();
-    storm.field.flowing(now, REFUSED_WITHIN).await.map_err(|sources| anyhow::anyhow!("sources {sources:?} stand still"))?;
+    storm.field.flowing(now, REFUSED_WITHIN).await.map_err(|sources| anyhow::anyhow!("sources {sources:?} are stuck"))?;
     let seq = sender.send(&target_uid, 1, "harmless", b"harmless").await?;
     let ack = answer(&mut sender, seq).await?;
     ensure!(ack.reason.is_success(), "the next message was answered with reason {}", ack.reason.0);

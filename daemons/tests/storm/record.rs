@@ -78,7 +78,7 @@ pub(crate) struct Source {
     pub strange_answers: u64,
     /// Reason why the source ended too early.
     pub ended: Option<String>,
-    /// Periods without a connection, including messages in flight before them. Unit: µs of the run.
+    /// Periods without a connection. Each begins a little earlier, to cover messages that were in flight. Unit: µs of the run.
     pub away: Vec<(u64, u64)>,
     /// Node to which the source is connected.
     pub node: usize,

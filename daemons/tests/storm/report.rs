@@ -8,7 +8,7 @@ use crate::check::Findings;
 use crate::faults::Repair;
 use crate::record::Source;
 
-/// Violations of one kind that are printed.
+/// Maximum number of printed violations of each kind.
 const EXAMPLES_MAX: usize = 5;
 /// An answer that took longer than this counts as delayed by a fault. Unit: µs.
 const DELAYED_US: u64 = 150_000;
@@ -98,7 +98,7 @@ pub(crate) fn violations(findings: &Findings) -> String {
     text
 }
 
-/// Prints to stdout past the capture of the test harness, because every run should show these numbers.
+/// Prints to stdout and bypasses the output capture of the test harness, because every run should show these numbers.
 pub(crate) fn say(text: &str) {
     drop(writeln!(std::io::stdout(), "{text}"));
 }

@@ -1,4 +1,4 @@
-//! The scenarios: which faults strike which node.
+//! Scenarios of the storm tests. Each chooses a configuration and the faults to inject.
 
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ impl Run {
         faults
     }
 
-    /// Starts a storm, strikes with each fault in turn, and checks the result.
+    /// Starts a storm, injects each fault in turn, and checks the result.
     pub(crate) async fn strikes(&self, extra: &str, all: &[Fault]) -> anyhow::Result<()> {
         let mut dice = Dice::new(self.seed);
         let storm = self.begin(Plan::new(self.seed), extra).await?;
@@ -74,7 +74,7 @@ impl Run {
         Storm::start(plan, self.seed, extra).await.map_err(|e| e.context("the storm could not begin"))
     }
 
-    /// Ends the storm, prints the numbers, and fails with all details that are needed. The node keeps running.
+    /// Ends the storm and prints its statistics. If a guarantee was broken, fails with the details. The node keeps running.
     pub(crate) async fn judge(&self, storm: Storm, repairs: &[Repair], broken: Option<anyhow::Error>) -> anyhow::Result<Node> {
         let outcome = match storm.finish().await {
             Ok(outcome) => outcome,
@@ -98,7 +98,7 @@ impl Run {
         anyhow::bail!("{failure}\nthe node's story:\n{}\n{failure}", outcome.node.story())
     }
 
-    /// Faults of `kills`, `hangs` and `doubles` on one node, because start and end take most of a storm's time.
+    /// Runs the faults of `kills`, `hangs` and `doubles` in one storm. This saves time, because starting and finishing a storm is its slowest part.
     pub(crate) async fn deaths(&self) -> anyhow::Result<()> {
         let faults = [&VICTIMS.map(Fault::Kill)[..], &VICTIMS.map(Fault::Hang), &DOUBLES].concat();
         self.strikes("", &faults).await
@@ -152,7 +152,7 @@ impl Run {
         crate::poison::run(self).await
     }
 
-    /// Brings back fixed bugs, which the checker must find.
+    /// Enables fixed bugs again. The checker must find them.
     pub(crate) async fn bugs(&self) -> anyhow::Result<()> {
         crate::bugs::run(self).await
     }
@@ -197,8 +197,8 @@ impl Run {
         self.endure(storm, "nobody (slow writes)", FLOW_WITHIN).await
     }
 
-    /// Runs without other faults than the load itself. A round is one second. Every source must get an acknowledgement within `flow`, and no process
-    /// may grow.
+    /// Runs the load without injecting faults. A round is one second. Every source must get an acknowledgement within `flow`, and the memory of each
+    /// process must stay bounded.
     async fn endure(&self, storm: Storm, nobody: &'static str, flow: Duration) -> anyhow::Result<()> {
         let before = storm.memory().await?;
         let started = storm.field.now_us();
@@ -208,7 +208,7 @@ impl Run {
             rounds.tick().await;
             let now = storm.field.now_us();
             if let Err(sources) = storm.field.flowing(now, flow).await {
-                broken = Some(anyhow::anyhow!("sources {sources:?} stand still for {flow:?}"));
+                broken = Some(anyhow::anyhow!("sources {sources:?} get no acknowledgement for {flow:?}"));
                 break;
             }
         }

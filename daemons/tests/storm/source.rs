@@ -31,9 +31,9 @@ const PAYLOAD_BYTES_STUCK: usize = 8 * 1024;
 const RETURN_PAUSE: Duration = Duration::from_millis(20);
 /// Pause between two attempts to reconnect if a node is asked for the address first.
 const ASK_PAUSE: Duration = Duration::from_millis(150);
-/// Time without an answer after which the server behind a connection is gone. A SEND is always answered within 5 s.
+/// After this time without an answer, the server counts as gone. A SEND is always answered within 5 s.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(8);
-/// Messages up to this long before the last event of a lost connection may not have reached it. Unit: µs.
+/// When a connection is lost, messages that were sent up to this long before its last event may not have reached it. Unit: µs.
 const UNDER_WAY_US: u64 = 2_000_000;
 
 /// A logged-in connection of either kind.
@@ -90,7 +90,7 @@ pub(crate) struct Talker {
     channels: Vec<usize>,
     /// Channels by their name for this user.
     names: HashMap<(String, u8), usize>,
-    /// Message number of each client sequence without an answer.
+    /// Unanswered messages: the message number for each client sequence.
     open: HashMap<u32, u32>,
     due: Instant,
     doors: Doors,
@@ -288,7 +288,7 @@ async fn enter(plan: &Plan, number: usize, doors: &Doors, turn: &mut usize) -> a
     }
 }
 
-/// Logs in at the address from a node, unless that node goes down meanwhile.
+/// Asks a node for its address and logs in there. Fails if that node goes down meanwhile.
 async fn knock(plan: &Plan, number: usize, doors: &Doors, turn: usize) -> anyhow::Result<(Door, Wire)> {
     let door = doors.door(turn).await?;
     let wire = tokio::select! {

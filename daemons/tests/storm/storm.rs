@@ -1,4 +1,4 @@
-//! A storm: a node, the load on it, faults, a quiet period, and the final check.
+//! Runs a storm test on one node: starts the node and the load. After the faults, waits for the last messages and checks the records.
 
 use std::collections::HashMap;
 use std::net::Ipv4Addr;

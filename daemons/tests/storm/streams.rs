@@ -12,7 +12,7 @@ use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, Options};
 
-/// Number of texts that grow at the same time, and of the groups they are in.
+/// Number of texts that are streamed at the same time. They are spread over `GROUPS` groups.
 const STREAMS: usize = 100;
 const GROUPS: usize = 10;
 /// Number of words in a text, and the pause between two words.
@@ -21,8 +21,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Time for which an event is repeated until it is answered.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(60);
 const VICTIMS: [&str; 5] = ["worker.channel@0", "api@0", "cluster@0", "worker.push@0", "worker.channel@0"];
-/// Pause between two kills. Unsaved events are held by the channel worker and by the api. When one dies, the other saves them at once, and may then
-/// die too.
+/// Pause between two kills. Unsaved events are held by the channel worker and by the api. When one of them dies, the events must be saved before the
+/// other one is killed.
 const APART: Duration = Duration::from_millis(300);
 
 /// Writes texts on one node while `deaths` of its processes are killed.
@@ -32,7 +32,7 @@ pub(crate) async fn run(deaths: usize) -> anyhow::Result<()> {
     for number in 0..GROUPS {
         api.group(&group(number), &["phone"]).await?;
     }
-    // Phones speak version 4, which has no events.
+    // Phones use protocol version 4, which has no events.
     let mut phone = Client::connect(node.tcp().await?, &Login { version: 4, ..Login::new("phone") }).await?;
     let kills = async {
         let mut pace = tokio::time::interval_at(tokio::time::Instant::now() + APART, APART);
@@ -58,7 +58,7 @@ fn group(number: usize) -> String {
     format!("g{}", number % GROUPS)
 }
 
-/// Whether this text is ended. Half of the texts stay open.
+/// Whether the test closes the stream of this text. Half of the texts stay open.
 fn ends(number: usize) -> bool {
     number % 2 == 1
 }
@@ -103,7 +103,7 @@ async fn until_answered(api: &Api, path: &str, body: &Value) -> anyhow::Result<(
     }
 }
 
-/// Waits until a phone has all texts that have ended. It never gets a part of one.
+/// Waits until a phone has all texts that have ended. The phone must never get an incomplete text.
 async fn hear(phone: &mut Client, texts: &[String]) -> anyhow::Result<()> {
     let mut missing: BTreeSet<usize> = (0..texts.len()).filter(|number| ends(*number)).collect();
     while !missing.is_empty() {

@@ -1,5 +1,5 @@
-//! Texts of a circle's messages, which its users edit while processes die. Each edit is repeated until it is answered, so the newest text of each
-//! message is known.
+//! Tracks the expected texts of the messages of a circle (see `circles.rs`), whose users edit them while processes die. Each edit is repeated until
+//! it is answered, so the newest text of each message is known.
 
 use anyhow::{Context as _, ensure};
 use base64::Engine as _;
@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use wk_types::ChannelKey;
 
-/// Epoch of texts on a node that was never restored.
+/// Value of `expected_content_epoch` on a node that was never restored.
 const EPOCH: &str = "0";
 
 /// A message.
@@ -26,14 +26,14 @@ struct Text {
 pub(crate) struct Texts(Vec<Text>);
 
 impl Texts {
-    /// Adds a message. `answer`: that of `/message/send`.
+    /// Adds a message. `answer` is the answer of `/message/send`.
     pub(crate) fn sent(&mut self, channel: &ChannelKey, payload: &str, answer: &Value) -> anyhow::Result<()> {
         let id = answer["data"]["message_id"].as_i64().with_context(|| format!("no message id: {answer}"))?;
         self.0.push(Text { channel: channel.clone(), id: id.to_string(), payload: payload.to_owned(), version: 0 });
         Ok(())
     }
 
-    /// Returns a message that can be edited. `number`: any number.
+    /// Picks a message to edit with the random `number`. Returns its index and channel.
     pub(crate) fn any(&self, number: usize) -> Option<(usize, ChannelKey)> {
         let place = number.checked_rem(self.0.len())?;
         Some((place, self.0[place].channel.clone()))
@@ -72,7 +72,7 @@ impl Texts {
     }
 }
 
-/// Returns the same of the messages in an answer.
+/// Returns (id, payload, number of edits) of the messages in an answer, sorted.
 pub(crate) fn shown(messages: &[Value]) -> Vec<Value> {
     let version = |message: &Value| message["version"].as_str().unwrap_or("0").to_owned();
     sorted(messages.iter().map(|message| json!([message["message_idstr"], message["payload"], version(message)])))

@@ -1,5 +1,5 @@
-//! Who reads what on the port for clients: members, strangers, users on a deny list, users removed a moment ago, and banned ones. All of them claim to
-//! be ann.
+//! Tests access rights on the HTTP port for clients, with members, strangers, users on a deny list, users removed a moment ago, and banned ones.
+//! Every request claims to come from ann, which the node must ignore.
 
 use std::time::Duration;
 
@@ -49,9 +49,10 @@ impl Asker {
         Ok(Self { uid, own: Api::of_user(port, uid, &token(uid))? })
     }
 
-    /// Asks in the name of ann, in address and body. Returns the status and the text of the answer. Waits when the user has asked too often.
+    /// Sends a request that claims to come from ann, in both URL and body. Returns the status and the text of the answer. Retries while the user is
+    /// rate limited.
     async fn ask(&self, path: &str, asked: &Value) -> anyhow::Result<(u16, String)> {
-        // One route refuses all names in its address.
+        // This route refuses a uid in its URL.
         let path = if path == "/message/readers" { path.to_owned() } else { format!("{path}?uid=ann&login_uid=ann") };
         wk_testkit::until("an answer", async || {
             let (status, answer) = if path.starts_with("/channel/readers") {
@@ -66,7 +67,8 @@ impl Asker {
         .await
     }
 
-    /// Asks all routes that name a channel. Returns the reason for which all of them refuse it. `message`: id of a message in the channel.
+    /// Asks all routes that name a channel. They must all agree. Returns their reason for refusing access, or `None` if they allow it. `message`: id
+    /// of a message in the channel.
     async fn refusal(&self, (id, kind): (&str, u8), message: &str) -> anyhow::Result<Option<&'static str>> {
         let asked = json!({
             "uid": "ann", "login_uid": "ann", "channel_id": id, "channel_type": kind, "limit": 9, "message_seqs": [1],
@@ -123,7 +125,7 @@ async fn every_type_of_channel(node: &Node) -> anyhow::Result<()> {
         let with = |name: &str, value: Value| json!({"channel_id": id, "channel_type": kind, name: value});
         api.must("/channel", &with("subscribers", json!(["ann", "dan", "rob"]))).await?;
         let message = say(&api, channel, false).await?;
-        // They read now, so the node has their rows in memory when it is told to refuse them.
+        // Dan and rob read first, so that their rows are cached when they lose access.
         ensure!(dan.refusal(channel, &message).await?.is_none() && rob.refusal(channel, &message).await?.is_none());
         api.must("/channel/blacklist_add", &with("uids", json!(["dan"]))).await?;
         api.must("/channel/subscriber_remove", &with("subscribers", json!(["rob"]))).await?;
@@ -166,17 +168,17 @@ async fn every_type_of_channel(node: &Node) -> anyhow::Result<()> {
     no_token_in_logs(node, &["ann", "eve", "dan", "rob", "vic"].map(|uid| (uid, token(uid))))
 }
 
-/// Channels of two: people, and a person with an agent.
+/// Checks channels with two participants: two people, or a person and an agent.
 async fn pairs(api: &Api, ann: &Asker, eve: &Asker) -> anyhow::Result<()> {
     let whole = [person_channel_id("ann", "ben"), "ann@bot".to_owned()];
     for ((peer, kind), whole) in [("ben", ChannelType::PERSON.0), ("bot", ChannelType::AGENT.0)].into_iter().zip(&whole) {
         let message = say(api, (peer, kind), false).await?;
-        // Her own chat with the same name is another one.
+        // With the same channel id, eve gets her own chat with this peer, not ann's.
         let (status, answer) =
             eve.ask("/channel/messagesync", &json!({"login_uid": "ann", "channel_id": peer, "channel_type": kind})).await?;
         ensure!(status == 200 && !answer.contains(&secret()), "{peer}: {status} {answer}");
         ensure!(eve.refusal((whole, kind), &message).await? == STRANGER, "{whole}");
-        // What was written before the other one blocks her can still be read.
+        // After the peer has blocked ann, she can still read the earlier messages.
         api.must("/channel/blacklist_add", &json!({"channel_id": peer, "channel_type": kind, "uids": ["ann"]})).await?;
         ensure!(ann.refusal((peer, kind), &message).await?.is_none(), "{peer}");
     }

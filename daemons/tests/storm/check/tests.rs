@@ -13,7 +13,7 @@ struct Run {
 }
 
 impl Run {
-    /// Two messages of source 0 to ann↔ben, one of source 2 to the group, one of the backend to the group. All are correct.
+    /// A run without violations: ann sends two messages to ben, and ben and the backend each send one to the group.
     fn clean() -> Self {
         let conn = |user, device_flag| Conn { user, device_flag, speaks: Speaks::Binary(5), stuck: false };
         let plan = Plan {
@@ -102,7 +102,7 @@ fn sees_another_id_than_acknowledged() {
     let mut run = Run::clean();
     run.sources[0].sent[0].answers[0].seq = 7;
     run.sources[2].sent[0].answers[0].id = 7;
-    assert_eq!(run.findings().kinds(), [("acknowledged otherwise than stored", 2)]);
+    assert_eq!(run.findings().kinds(), [("acknowledgement differs from the log", 2)]);
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn sees_a_missing_delivery_and_a_wrong_one() {
     let mut wrong = run.sources[2].got[0];
     wrong.channel = Some(1);
     run.sources[2].got.push(wrong);
-    assert_eq!(run.kinds(), ["delivered but not stored so"]);
+    assert_eq!(run.kinds(), ["delivery differs from the log"]);
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn sees_what_the_sink_misses_and_makes_up() {
     assert_eq!(run.kinds(), ["not in the sink"]);
     let mut run = Run::clean();
     run.sink[0].seq = 9;
-    assert_eq!(run.kinds(), ["in the sink but not stored so", "not in the sink"]);
+    assert_eq!(run.kinds(), ["in the sink but differs from the log", "not in the sink"]);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Faults of three nodes, and their repair.
+//! Faults in a cluster of three nodes, and their repair. The *home* is the node that serves. The other two nodes are *copies*.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use crate::nodes::lab::{Lab, NODES, id, number};
 const HANGS: Duration = Duration::from_secs(8);
 /// Time for which both copies are down.
 const WITHOUT_COPIES: Duration = Duration::from_secs(6);
-/// Time between the copy of a disk and its use, during which messages are sent.
+/// Time between the snapshot of a disk and the rollback to this snapshot. Messages are sent meanwhile.
 const DISK_AGE: Duration = Duration::from_secs(5);
 
 /// A fault.
@@ -81,7 +81,7 @@ impl Fault {
         }
     }
 
-    /// Whether another node than `home` has to serve afterwards.
+    /// Whether a node other than `home` has to serve afterwards.
     pub(super) fn moves(self, home: usize) -> bool {
         match self {
             Self::KillNode(node) => node == home,
@@ -168,13 +168,13 @@ impl Lab {
                 let died_us = field.now_us();
                 tokio::time::sleep(WITHOUT_COPIES).await;
                 let fresh = field.fresh(died_us);
-                ensure!(fresh == 0, "{fresh} clients have acknowledgements from the time when one node of three was there");
+                ensure!(fresh == 0, "{fresh} clients got acknowledgements while only one of three nodes was running");
                 self.nodes[copies[0]].spawn_again()
             }
         }
     }
 
-    /// Repairs the network after the time of the fault.
+    /// Repairs the network when the duration of the fault is over.
     pub(super) async fn heal(&self, fault: Fault, home: usize, struck: Instant) -> anyhow::Result<()> {
         if let Fault::Cut(seconds) | Fault::CutCopy(seconds) | Fault::Mute(seconds) = fault {
             tokio::time::sleep(Duration::from_secs(seconds).saturating_sub(struck.elapsed())).await;

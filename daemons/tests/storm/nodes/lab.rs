@@ -34,11 +34,11 @@ const EQUAL_WITHIN: Duration = Duration::from_secs(60);
 const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
 /// Timeout of a backend's request, which may be slow.
 const BACKEND_WITHIN: Duration = Duration::from_secs(6);
-/// Interval at which the node that serves is looked for.
+/// Polling interval while the test looks for the node that serves.
 const LOOK: Duration = Duration::from_millis(100);
-/// Interval at which all copies are compared, which costs more.
+/// Polling interval for comparing all copies. It is longer, because this check is expensive.
 const LOOK_CLOSER: Duration = Duration::from_millis(500);
-/// Largest number of missing entries with which a copy counts as complete, because messages are still being sent.
+/// A copy counts as complete if it lags by at most this many entries. Some lag is normal, because messages are still being sent.
 const BEHIND_MAX: u64 = 200;
 /// Time within which a node that is back must accept clients.
 const LOGIN_WITHIN: Duration = Duration::from_secs(20);
@@ -143,7 +143,7 @@ impl Lab {
         for n in nodes {
             self.nodes[*n].kill_all().await?;
             self.disks[*n].cut()?;
-            // The runtime folder is in memory on a real machine.
+            // On a real machine, the runtime folder is in memory and is lost with the power.
             std::fs::remove_dir_all(self.nodes[*n].dir().join("r"))?;
         }
         Ok(())
@@ -167,7 +167,7 @@ impl Lab {
         Ok(std::fs::remove_dir_all(self.nodes[node].dir().join("r"))?)
     }
 
-    /// Changes the address of a stopped node for other nodes, only in its own configuration file.
+    /// Changes the port at which a stopped node listens for other nodes. Only the configuration file of this node is changed.
     pub(super) fn move_node(&self, node: usize) -> anyhow::Result<()> {
         let (file, ip) = (self.nodes[node].dir().join("wukongim.yaml"), ip(&self.network, node));
         let (text, of) = (std::fs::read_to_string(&file)?, |port| format!("{ip}:{port}"));
@@ -175,7 +175,7 @@ impl Lab {
         Ok(std::fs::write(file, text.replace(&of(ports[0]), &of(ports[1])))?)
     }
 
-    /// Checks that a new client can log in at this node. The workers of the node that serves accept it.
+    /// Checks that a new client can log in at this node. The login is handled by the workers of the node that serves.
     pub(super) async fn takes_clients(&self, node: usize) -> anyhow::Result<()> {
         let [tcp, ..] = PORTS;
         let (door, began) = (SocketAddr::from((ip(&self.network, node), tcp)), Instant::now());
@@ -259,7 +259,7 @@ impl Lab {
             if began.elapsed() > EQUAL_WITHIN {
                 let differs = (0..first.len()).filter(|channel| first.get(*channel) != copies[other].0.get(*channel));
                 let differs: Vec<_> = differs.map(|channel| &plan.channels[channel]).collect();
-                bail!("nodes {} and {} have other messages in {differs:?}", id(0), id(other));
+                bail!("nodes {} and {} have different messages in {differs:?}", id(0), id(other));
             }
             tokio::time::sleep(LOOK_CLOSER).await;
         }
@@ -282,7 +282,7 @@ async fn copy(node: &Node, plan: &Plan) -> anyhow::Result<(Copies, u32)> {
         };
         let channel = Some(pb::ChannelRef { id, r#type });
         let read = pb::ReadRequest { channel, first: 1, last: 0, limit: PAGE, newest: false };
-        let ReplyResult::Read(read) = data.call(Op::Read(read), PATIENCE).await? else { bail!("another answer than to a read") };
+        let ReplyResult::Read(read) = data.call(Op::Read(read), PATIENCE).await? else { bail!("unexpected reply to a read") };
         ensure!(read.count < PAGE && u64::from(read.count) == read.last_seq, "{} of {} messages", read.count, read.last_seq);
         all += read.count;
         copies.push(read.records.into());

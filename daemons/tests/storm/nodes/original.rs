@@ -17,7 +17,8 @@ const GATEWAY: [u16; 2] = [15_100, 15_200];
 /// `proxy_connect_timeout` of that compose file.
 const CONNECTS_WITHIN: Duration = Duration::from_secs(4);
 
-/// Returns the environment of node `n`, counted from 1. The compose file asks users to change the address of the gateway.
+/// Returns the environment of node `n`, counted from 1. Only the address of the gateway differs from the compose file, which tells users to change
+/// it.
 pub(super) fn variables(n: u8, gateway: Ipv4Addr) -> Vec<(String, String)> {
     let [tcp, ws] = GATEWAY;
     let all = [

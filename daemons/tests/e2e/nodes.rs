@@ -225,7 +225,7 @@ async fn a_copy_that_is_lost_for_good_is_replaced_by_a_new_node() -> anyhow::Res
     second.must_wkctl(&["reload", "--apply"]).await?;
     unlike(json!([])).await?;
     let upgraded = first.must_wkctl(&["nodes", "upgrade"]).await?;
-    ensure!(upgraded.contains("uses all that its nodes know"), "{upgraded}");
+    ensure!(upgraded.contains("already uses all available features"), "{upgraded}");
     ensure!(first.api().await?.history("ann", "g", 2).await?.len() == 2);
     Ok(())
 }

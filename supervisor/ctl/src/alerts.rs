@@ -1,4 +1,4 @@
-//! `wkctl alerts` and `wkctl alert test`: receivers that the api notifies when an operator has to act.
+//! `wkctl alerts` and `wkctl alert test`: lists and tests the receivers that the api notifies when an operator has to act.
 
 use std::path::Path;
 
@@ -48,7 +48,7 @@ fn value(receiver: &pb::AlertReceiver) -> Value {
 
 fn table(receivers: &[pb::AlertReceiver]) -> String {
     if receivers.is_empty() {
-        return "nobody is told when something needs you: set alerts.receivers".to_owned();
+        return "no receiver of alerts is configured: set alerts.receivers".to_owned();
     }
     let mut table = plain_table(&["RECEIVER", "KIND", "LAST TOLD", "ERROR"], 4);
     for receiver in receivers {

@@ -44,7 +44,7 @@ fn chain(timing: &pb::Timing) -> String {
         format!("{indent}{} @{} ms +{} ms", r.name, ms(r.ready_at_us), ms(r.own_us))
     };
     let lines: Vec<String> = rows.iter().enumerate().map(line).collect();
-    format!("ready @{} ms; @ is when a component was ready, + what it took itself\n{}", ms(timing.total_us), lines.join("\n"))
+    format!("ready @{} ms; @ is when a component was ready, + its own time\n{}", ms(timing.total_us), lines.join("\n"))
 }
 
 /// Draws a bar for each instance: `-` is waiting, `=` is working.

@@ -37,10 +37,10 @@ use progress::Progress;
 
 /// If a backup has not begun after this time, the command says what it waits for.
 const SAYS_AFTER: Duration = Duration::from_secs(2);
-/// Age above which the last backup causes a warning, since one backup a day is usual. Unit: ms.
+/// The status warns if the last backup is older than this. Daily backups are assumed. Unit: ms.
 const OLD_MS: u64 = 2 * 86_400_000;
 
-/// An increment below this size never causes advice to make a new full backup.
+/// A new full backup is only recommended if the incremental one is larger than this.
 const SMALL_BYTES: u64 = 64 << 20;
 
 /// Target of a backup.
@@ -55,7 +55,7 @@ impl To {
     fn of(typed: &Path) -> Result<Self, Failure> {
         if typed == Path::new("-") {
             return match io::stdout().is_terminal() {
-                true => Err(Failure::new(Exit::Usage, "a backup is no text for a terminal: wkctl backup - > FILE")),
+                true => Err(Failure::new(Exit::Usage, "a backup cannot be written to a terminal: wkctl backup - > FILE")),
                 false => Ok(Self::Out),
             };
         }
@@ -63,7 +63,7 @@ impl To {
             let made = DirBuilder::new().recursive(true).mode(0o700).create(typed);
             return made.map(|()| Self::Folder(typed.to_owned())).map_err(|err| part::wrong(typed, &err));
         }
-        // Keep a symbolic link, so that it leads to the new backup.
+        // Resolve a symbolic link instead of replacing it, so that it points to the new backup.
         let path = fs::canonicalize(typed).or_else(|_| std::path::absolute(typed))?;
         match fs::metadata(&path) {
             Ok(about) if !about.is_file() => Err(Failure::new(Exit::Usage, format!("{} is no file", path.display()))),
@@ -105,10 +105,10 @@ pub(crate) async fn run(args: &BackupArgs, runtime: Option<&Path>, node: Option<
     let made = receive(parts, &to, full.as_ref(), output).await?;
     let kept = BackupKeptRequest { moment_ms: made.moment_ms, bytes: made.bytes, full: full.is_none() };
     if let Err(status) = cluster.backup_kept(kept).await {
-        warn(&format!("the backup is whole, but the node does not know of it: {}", status.message()));
+        warn(&format!("the backup is complete, but the node could not record it: {}", status.message()));
     }
     if full.as_ref().is_some_and(|full| made.bytes > full.bytes / 2 && made.bytes > SMALL_BYTES) {
-        warn("what is new is more than half of a full backup: make a full one, and the next ones are small again");
+        warn("this increment is more than half the size of the full backup: make a new full backup");
     }
     let gone = match (own, &made.path) {
         (Some(folder), Some(path)) => folder::thin(folder, path, args.keep),
@@ -186,12 +186,12 @@ impl Sink {
     }
 }
 
-/// Refuses an increment that does not fit its full backup, because files of the node with the same names have other contents now.
+/// Refuses an incremental backup that does not match its full backup. This happens if the node reused file names for other contents.
 fn completed(made: Backup, full: Option<&Backup>) -> Result<Backup, Failure> {
     match full {
         Some(full) if belongs(&full.manifest, &made.manifest).is_err() => {
             let full = full.path.display();
-            let text = format!("the data of this node were set back after {full} was made, which is of no use to them: make a full backup");
+            let text = format!("the data of this node were set back after {full} was made, so it cannot be the base: make a full backup");
             Err(Failure::new(Exit::Usage, text))
         }
         _ => Ok(made),
@@ -229,7 +229,7 @@ fn cut() -> Failure {
     Failure::new(Exit::Incomplete, "the node sent only a part of the backup: nothing of it is kept")
 }
 
-/// Checks that the whole backup fits on the disk beside the one that it replaces.
+/// Checks that the whole backup fits on the disk while the file that it replaces still exists.
 fn room(path: &Path, all: u64) -> Result<(), Failure> {
     let folder = path.parent().unwrap_or(Path::new("/"));
     match Disk::of(folder) {
@@ -243,7 +243,7 @@ fn room(path: &Path, all: u64) -> Result<(), Failure> {
 
 /// Error when standard output accepts no more data. A backup without its end is not usable.
 fn unread(err: &io::Error) -> Failure {
-    Failure::new(Exit::Incomplete, format!("standard output takes no more ({err}): what was written is no whole backup"))
+    Failure::new(Exit::Incomplete, format!("cannot write to standard output ({err}): the written backup is incomplete"))
 }
 
 fn failure(status: &Status) -> Failure {
@@ -275,7 +275,7 @@ fn tell(made: &Made, full: bool, gone: &[PathBuf], output: Output) -> Result<(),
     let (moment, size) = (i64::try_from(made.moment_ms).unwrap_or(i64::MAX), bytes(made.bytes));
     let removed = if gone.is_empty() { String::new() } else { format!("; {} older deleted", gone.len()) };
     let value = json!({ "file": path, "bytes": made.bytes, "moment_ms": made.moment_ms, "full": full, "deleted": gone });
-    let text = json::line(output, &value, &format!("{path}: {size}, all that was there at {}{removed}", wall(moment)), &path);
+    let text = json::line(output, &value, &format!("{path}: {size}, all data as of {}{removed}", wall(moment)), &path);
     // With `-`, standard output contains the backup.
     if made.path.is_none() {
         writeln!(io::stderr(), "{text}").unwrap_or_default()
@@ -294,7 +294,7 @@ pub(crate) struct Last {
 }
 
 impl Last {
-    /// Text in one line, and whether it is good news.
+    /// Returns the status line, and whether the backup is recent enough.
     pub(crate) fn line(self, now_ms: u64) -> (String, bool) {
         let old = now_ms.saturating_sub(self.moment_ms);
         match self.moment_ms {

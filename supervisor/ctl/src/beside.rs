@@ -52,7 +52,7 @@ impl Beside {
         value.into()
     }
 
-    /// Lines below the head of the status.
+    /// Lines to print below the header of the status.
     pub(crate) fn lines(&self, paint: Paint, now_ms: u64) -> String {
         let mut lines = String::new();
         let mut add =

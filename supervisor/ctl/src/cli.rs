@@ -16,22 +16,22 @@ pub(crate) use endpoints::{AlertCommand, PluginCommand, WebhookCommand};
 use crate::moment::past;
 
 const EXIT_CODES: &str = "Exit codes:
-  0  done; status: everything wanted is ready
-  1  status: something wanted is not ready
-  2  wrong command line          64  not possible like this
+  0  done; status: all that should run are ready
+  1  status: a daemon that should run is not ready
+  2  wrong command line          64  the request is not possible
   3  nothing runs                69  no supervisor answers (within 5 s)
   4  no such daemon or operation 70  internal error, or a process that cannot be killed
-  5  failed, left as it is       75  another operation is in the way, try later
+  5  failed, not rolled back     75  a conflicting operation runs, try later
   6  start failed, rolled back   77  not permitted
   7  cancelled or superseded     78  configuration refused
   8  roll stopped at a failure
-  9  --timeout passed; the operation goes on";
+  9  --timeout passed; the operation continues";
 
-const IMPORT_CODES: &str = "It goes on when this command ends, also after a restart. Exit codes:
-  0  all is taken, or left out for a reason that is named     69  a server is silent
-  5  unread messages differ, or something here is in the way  75  another import runs
-  9  interrupted; the import goes on                          77  the old server refuses the token
-  64 this is not the HTTP API of an original";
+const IMPORT_CODES: &str = "The import continues if this command ends or the node restarts. Exit codes:
+  0  all is imported, except what the output lists            69  a server does not answer
+  5  unread messages differ, or local data conflicts          75  another import runs
+  9  interrupted; the import continues                        77  the old server refuses the token
+  64 the address is not the HTTP API of an original WuKongIM";
 
 /// Controls a WuKongIM node.
 #[derive(Debug, Parser)]
@@ -43,42 +43,42 @@ pub struct Cli {
     /// Node id, when several nodes run on this machine
     #[arg(long, global = true, value_name = "ID")]
     pub(crate) node: Option<u16>,
-    /// Form of the output
+    /// Output format
     #[arg(short, long, global = true, value_enum, default_value = "table")]
     pub(crate) output: Output,
     #[command(subcommand)]
     pub(crate) command: Command,
 }
 
-/// Form of the output.
+/// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Output {
     /// For people
     Table,
-    /// Stable schema, numbers; what goes on (-f, -w, operations, events, logs): one object a line
+    /// JSON with a stable schema; streams (-f, -w, operations, events, logs) print one object per line
     Json,
-    /// The same as YAML; what goes on: one document each, of an operation its end
+    /// The same data as YAML; streams print one document per item, and operations print only their result
     Yaml,
     /// Names only
     Name,
 }
 
-/// How long to wait, and what for.
+/// Options that all commands with an operation share.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct Waiting {
-    /// Wait this long at most (exit code 9); the operation goes on
+    /// Stop waiting after this time (exit code 9); the operation continues
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub(crate) timeout: Option<Duration>,
-    /// Refuse (exit code 75) when another operation is in the way, instead of waiting for it
+    /// Fail (exit code 75) instead of waiting for a conflicting operation
     #[arg(long)]
     pub(crate) no_wait: bool,
-    /// End the operation when this command ends
+    /// Cancel the operation if this command is interrupted
     #[arg(long)]
     pub(crate) cancel_on_disconnect: bool,
-    /// Idempotency key: the same key again joins the same operation, also after its end
+    /// Idempotency key: a command with the same key joins the same operation, even after it has finished
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     pub(crate) key: String,
-    /// Only say what would be done
+    /// Only show what would be done
     #[arg(long)]
     pub(crate) dry_run: bool,
 }
@@ -96,52 +96,52 @@ impl Waiting {
 /// Commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Shows what runs. Exit code 0: all wanted is ready; 1: degraded; 3: nothing runs
+    /// Shows the state of the daemons. Exit code 0: all that should run are ready; 1: degraded; 3: nothing runs
     Status {
         /// Daemons or instances
         names: Vec<String>,
         /// Redraw after each change
         #[arg(short, long)]
         watch: bool,
-        /// For health checks: exit code 0 unless a restart of the whole node helps
+        /// For health checks: exit code 0, unless the node is still starting or does not answer
         #[arg(long, conflicts_with_all = ["names", "watch"])]
         alive: bool,
-        /// With the components of each daemon
+        /// Also show the components of each daemon
         #[arg(long)]
         deep: bool,
-        /// All columns, however wide; descriptors against their limit, generations
+        /// Show all columns even on a narrow terminal, including open files and the start count (GEN)
         #[arg(long)]
         wide: bool,
     },
-    /// Live view: processes by use of the processor, operations, last events
+    /// Shows a live view of processes by CPU use, operations and recent events
     Top,
-    /// Starts daemons, with all they need; everything without names
+    /// Starts daemons and the daemons that they require; without names, starts all
     Start {
         /// Daemons or instances
         names: Vec<String>,
-        /// Leave what was started when a part fails
+        /// If a daemon fails, keep the others running
         #[arg(long, conflicts_with = "keep_going")]
         no_rollback: bool,
-        /// Start everything that can be started
+        /// If a daemon fails, still start all that do not require it
         #[arg(long)]
         keep_going: bool,
         #[command(flatten)]
         waiting: Waiting,
     },
-    /// Stops daemons; everything without names: quiesce, then reverse order
+    /// Stops daemons; without names, finishes the accepted work and stops all in reverse order
     Stop {
         /// Daemons or instances
         names: Vec<String>,
-        /// Stop what needs them first
+        /// First stop the daemons that require them
         #[arg(long, conflicts_with = "force_alone")]
         cascade: bool,
-        /// Leave what needs them running
+        /// Keep the daemons that require them running
         #[arg(long)]
         force_alone: bool,
-        /// Deadlines of one second
+        /// Shorten each stop deadline to one second
         #[arg(long)]
         fast: bool,
-        /// Kill
+        /// Kill the processes at once
         #[arg(long)]
         now: bool,
         /// End the supervisor too
@@ -150,42 +150,42 @@ pub(crate) enum Command {
         #[command(flatten)]
         waiting: Waiting,
     },
-    /// Starts new generations, one after another; without names: stops and starts everything
+    /// Restarts daemons one after another; without names, stops and starts the whole node
     Restart {
         /// Daemons or instances
         names: Vec<String>,
-        /// What needs them too: stopped first, started again behind them
+        /// Also restart the daemons that require them; these stop first and start last
         #[arg(long)]
         cascade: bool,
-        /// Deadlines of one second
+        /// Shorten each stop deadline to one second
         #[arg(long)]
         fast: bool,
-        /// Kill
+        /// Kill the processes at once
         #[arg(long)]
         now: bool,
         #[command(flatten)]
         waiting: Waiting,
     },
-    /// Replaces generations a few at a time, each proved before the next; stops at the first bad one (exit code 8)
+    /// Does a rolling restart, a few processes at a time; stops at the first new one that fails (exit code 8)
     Roll {
         /// Daemons or instances
         names: Vec<String>,
-        /// Instances of one daemon that may be away at a time; default: 1, or as many as --surge adds
+        /// Instances of one daemon that may be down at the same time; default: 1, or as many as --surge adds
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
         max_unavailable: Option<u32>,
-        /// Add N slots to each worker pool for the time of its roll: never less is ready than the configured number
+        /// Add N slots to each worker pool during its roll, so that the configured number is always ready
         #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true, value_parser = clap::value_parser!(u32).range(0..=63))]
         surge: u32,
-        /// End after the first N; the output says how to go on
+        /// Stop after the first N instances, and print the command that continues
         #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
         canary: u32,
-        /// Ready for this long before the next one
+        /// Time that a new process must stay ready before the next one is replaced
         #[arg(long, value_name = "TIME", default_value = "2s", value_parser = humantime::parse_duration)]
         min_ready: Duration,
         #[command(flatten)]
         waiting: Waiting,
     },
-    /// Changes the number of processes of a worker pool; kept until it equals the configuration again
+    /// Changes the number of processes of a worker pool; overrides the configuration until the configured number changes
     Scale {
         /// POOL=N, such as worker.channel=4
         #[arg(value_parser = parse_scale)]
@@ -193,73 +193,73 @@ pub(crate) enum Command {
         #[command(flatten)]
         waiting: Waiting,
     },
-    /// Explains the state of an instance: chain, last end, log, pauses
+    /// Explains the state of an instance: root cause, last exit, log lines and restart pauses
     Why {
-        /// Daemon or instance; without a name one that keeps the node from being ready
+        /// Daemon or instance; default: one that keeps the node from being ready
         name: Option<String>,
     },
-    /// What happened
+    /// Shows the event log
     Events {
         /// Daemons or instances
         names: Vec<String>,
-        /// Go on with what happens
+        /// Keep printing new events
         #[arg(short, long)]
         follow: bool,
-        /// Only events since then: so long ago (10m), or a time (2026-05-01 08:00, with or without a zone)
+        /// Only show newer events; takes an age (10m) or a time (2026-05-01 08:00, with or without a time zone)
         #[arg(long, value_name = "TIME", value_parser = past)]
         since: Option<u64>,
     },
-    /// Last lines of the logs; `supervisor` is a name too
+    /// Shows the last lines of the logs; the name `supervisor` selects the supervisor's own log
     Logs {
-        /// Daemons or instances; all without names
+        /// Daemons or instances; default: all
         names: Vec<String>,
-        /// Go on with what is added
+        /// Keep printing new lines
         #[arg(short, long)]
         follow: bool,
-        /// Lines of each; with --since all that are kept
+        /// Number of lines from each log; with --since, the default is 10000
         #[arg(short = 'n', long, default_value_t = 100, default_value_if("since", ArgPredicate::IsPresent, "10000"))]
         lines: u32,
-        /// Only lines since then, as for `events`
+        /// Only show newer lines; takes an age or a time, as for `events`
         #[arg(long, value_name = "TIME", value_parser = past)]
         since: Option<u64>,
     },
-    /// Where the time of the last start went
+    /// Shows how long each daemon took in the last start
     Analyze {
-        /// Table of all phases; slowest first; the chain that decided; bars
+        /// View to show
         #[arg(value_enum, default_value = "table")]
         view: AnalyzeView,
     },
-    /// Which daemon requires which
+    /// Shows the dependencies between the daemons
     Graph {
-        /// Form
+        /// Format of the graph
         #[arg(long, value_enum, default_value = "tree")]
         format: GraphFormat,
-        /// With the present states
+        /// Also show the current states
         #[arg(long)]
         live: bool,
     },
-    /// Reads the configuration again: policies, deadlines and pool sizes hold at once, the rest with the next generation
+    /// Reloads the configuration; policies, deadlines and pool sizes apply at once, other keys when their daemons restart
     Reload {
-        /// Also roll the daemons that read a changed key
+        /// Also do a rolling restart of the daemons that read a changed key
         #[arg(long)]
         apply: bool,
-        /// Only say what would change
+        /// Only show what would change
         #[arg(long)]
         dry_run: bool,
     },
-    /// Leaves instances alone: no restart, no kill for a hang, no part in rolls
+    /// Puts instances on hold: they are not restarted, not killed when they hang, and skipped by rolls
     Hold {
         /// Daemons or instances
         #[arg(required = true)]
         names: Vec<String>,
     },
-    /// Takes `hold` back
+    /// Undoes `hold`
     Unhold {
         /// Daemons or instances
         #[arg(required = true)]
         names: Vec<String>,
     },
-    /// Forgets crashes: what waits or was given up is started at once
+    /// Resets the crash history, and at once starts instances that have failed or wait for a restart
     Reset {
         /// Daemons or instances
         #[arg(required = true)]
@@ -273,62 +273,62 @@ pub(crate) enum Command {
         #[arg(value_parser = parse_signal)]
         signal: i32,
     },
-    /// Operations
+    /// Lists, waits for or cancels operations
     Op {
         #[command(subcommand)]
         command: OpCommand,
     },
-    /// Writes all that the running node has into one file
+    /// Writes a backup of the running node to one file
     #[command(after_help = backup::BACKUP_CODES)]
     Backup(BackupArgs),
-    /// Puts a backup into an empty data folder, or looks whether it is whole; the node does not run meanwhile
+    /// Restores a backup into the empty data folder of a stopped node, or checks that a backup is intact
     #[command(after_help = backup::RESTORE_CODES)]
     Restore(RestoreArgs),
-    /// Takes over users, channels and messages of an original WuKongIM 2.2, which goes on serving; again takes what is new
+    /// Imports users, channels and messages from a running original WuKongIM 2.2; a second run imports what is new
     #[command(after_help = IMPORT_CODES)]
     Import(ImportArgs),
-    /// Nodes of the cluster: which are there, how far each copy is, why something waits
+    /// Shows the nodes of the cluster, how complete their copies are, and any problems
     Nodes {
         #[command(subcommand)]
         command: Option<NodesCommand>,
     },
-    /// Conversations of users
+    /// Repairs the conversations of users
     Conversations {
         #[command(subcommand)]
         command: ConversationsCommand,
     },
-    /// Plugins: state, version, calls, times, and what each printed last
+    /// Lists plugins with their state, version, calls, latency and last log lines
     Plugins,
     /// Installs, configures, stops or removes a plugin
     Plugin {
         #[command(subcommand)]
         command: PluginCommand,
     },
-    /// Backends that are told of messages and users: which take them, and what waits
+    /// Lists webhooks with their state and backlog
     Webhooks,
-    /// Tests one of them, or deals with what it did not take
+    /// Tests a webhook, or handles the events that it did not accept
     Webhook {
         #[command(subcommand)]
         command: WebhookCommand,
     },
-    /// Receivers that are told when something needs you, and whether it arrives
+    /// Lists the receivers of alerts, and whether delivery to them works
     Alerts,
-    /// Tests one of them
+    /// Tests a receiver of alerts
     Alert {
         #[command(subcommand)]
         command: AlertCommand,
     },
-    /// Pages for operators, on port 5300
+    /// Manages access to the manager, the web pages for operators on port 5300
     Manager {
         #[command(subcommand)]
         command: ManagerCommand,
     },
-    /// Puts the binary that lies at the supervisor's path now in its place; all daemons go on
+    /// Replaces the running supervisor with the installed binary; all daemons keep running
     Reexec,
-    /// Quiesces a node of systemd units before its stop: nothing new is taken, what was accepted is finished. Run by wk-quiesce.service
+    /// Before a node of systemd units stops, refuses new work and finishes the accepted work. Run by wk-quiesce.service
     #[command(hide = true)]
     Quiesce,
-    /// Metrics of the supervisor and of all daemons, Prometheus text
+    /// Prints the metrics of the supervisor and all daemons in Prometheus text format
     Metrics,
     /// Prints a completion script
     Completion {
@@ -336,10 +336,10 @@ pub(crate) enum Command {
         #[arg(value_enum)]
         shell: Shell,
     },
-    /// Prints what may stand at the end of a command line; asked by the completion scripts
+    /// Prints the possible completions of a command line; called by the completion scripts
     #[command(hide = true)]
     Complete {
-        /// Word breaks of bash
+        /// Word break characters of bash (COMP_WORDBREAKS)
         #[arg(long)]
         breaks: Option<String>,
         /// The command line up to the cursor
@@ -366,41 +366,41 @@ pub(crate) enum Shell {
 /// Commands about operations.
 #[derive(Debug, Subcommand)]
 pub(crate) enum OpCommand {
-    /// Lists those under way, waiting and lately ended
+    /// Lists running, waiting and recently finished operations
     Ls,
-    /// Shows what one said so far and waits for its end, with its exit code
+    /// Shows the output of an operation, waits until it ends, and returns its exit code
     Wait {
-        /// Number
+        /// Number of the operation
         id: u64,
         /// Wait this long at most (exit code 9)
         #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
         timeout: Option<Duration>,
     },
-    /// Takes one back: a start is rolled back, a roll ends where it is
+    /// Cancels an operation; a start is rolled back, and a roll replaces no more instances
     Cancel {
-        /// Number
+        /// Number of the operation
         id: u64,
     },
 }
 
-/// What to take over, and how.
+/// Arguments of `wkctl import`.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct ImportArgs {
-    /// HTTP API of the old server: http://old-server:5001. Without it: follow the import that goes on
+    /// HTTP API of the old server: http://old-server:5001. If omitted, shows the progress of the running import
     pub(crate) address: Option<String>,
-    /// `managerToken` of the old server, if it has one; better in the variable WK_IMPORT_TOKEN
+    /// `managerToken` of the old server, if it has one; it is safer to set the variable WK_IMPORT_TOKEN
     #[arg(long, value_name = "TOKEN")]
     pub(crate) token: Option<String>,
-    /// Only say what is there, how long it takes and what will be left out
+    /// Only show what the old server has, how long the import would take, and what it would leave out
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Keep the channels closed for writing, until an import without it
+    /// Keep the channels closed for writing, until an import runs without this option
     #[arg(long, conflicts_with = "dry_run")]
     pub(crate) hold: bool,
-    /// Requests to the old server at a time
+    /// Number of parallel requests to the old server
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=64))]
     pub(crate) parallel: u32,
-    /// End the import that goes on and open all channels for writing; what was taken stays
+    /// Stop the running import and open all channels for writing; imported data is kept
     #[arg(long, conflicts_with_all = ["address", "token", "dry_run", "hold"])]
     pub(crate) stop: bool,
 }
@@ -408,21 +408,21 @@ pub(crate) struct ImportArgs {
 /// Commands about the nodes of a cluster.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodesCommand {
-    /// Lets the cluster use what the programs of all its nodes know; there is no way back to the release before
+    /// Enables the features that all nodes support; the previous release cannot be used afterwards
     Upgrade,
-    /// Lets another node serve, for maintenance of this one; it keeps its copy
+    /// Moves the work of a node to another one, for maintenance; the drained node keeps its copy of the data
     Drain {
         /// Node id
         #[arg(value_parser = clap::value_parser!(u16).range(1..=1023))]
         id: u16,
     },
-    /// The node may serve again, when another one cannot
+    /// Undoes `drain`, so that the node can take over if the serving node fails
     Resume {
         /// Node id
         #[arg(value_parser = clap::value_parser!(u16).range(1..=1023))]
         id: u16,
     },
-    /// Takes a node out for good; its number is not used again
+    /// Removes a node permanently; its id cannot be used again
     Remove {
         /// Node id
         #[arg(value_parser = clap::value_parser!(u16).range(1..=1023))]
@@ -433,7 +433,7 @@ pub(crate) enum NodesCommand {
 /// Commands about conversations.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConversationsCommand {
-    /// Makes those that are missing, with everything read; the others stay as they are. Goes on when this command ends
+    /// Creates missing conversations, with all messages marked as read; the job continues if this command is interrupted
     Rebuild,
 }
 
@@ -442,7 +442,7 @@ pub(crate) enum ConversationsCommand {
 pub(crate) enum ManagerCommand {
     /// Makes a new password for admin and shows it once; all sessions of admin end
     Password {
-        /// Take the first line of the input instead
+        /// Read the new password from the first line of standard input
         #[arg(long)]
         stdin: bool,
     },
@@ -453,11 +453,11 @@ pub(crate) enum ManagerCommand {
 pub(crate) enum AnalyzeView {
     /// All phases of each component
     Table,
-    /// Own time of each, slowest first
+    /// Time that each component took itself, slowest first
     Blame,
-    /// The chain that decided the total
+    /// The chain of components that determined the total time
     CriticalChain,
-    /// Bars over time
+    /// Timeline with a bar for each component
     Plot,
 }
 
@@ -468,7 +468,7 @@ pub enum GraphFormat {
     Tree,
     /// Graphviz
     Dot,
-    /// For documents
+    /// Mermaid, for documents
     Mermaid,
 }
 

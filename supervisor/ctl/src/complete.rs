@@ -1,5 +1,5 @@
-//! Shell completion. The shells call `wkctl complete LINE`. `clap_complete` finds what is possible in the definitions of [`crate::cli`], and names
-//! come from the running node. Nothing is printed to standard error. Without a supervisor, only the fixed names are offered.
+//! Shell completion. The shells call `wkctl complete LINE`. Commands and options come from the definitions in [`crate::cli`], through
+//! `clap_complete`. Names come from the running node. Nothing is printed to standard error. Without a supervisor, only the fixed names are offered.
 
 use std::ffi::OsStr;
 use std::io::{self, Write};
@@ -41,7 +41,7 @@ pub(crate) async fn run(line: &str, breaks: Option<&str>, env: &Env) -> Result<E
     let mut found = possible(&words);
     if let Some((before, kind)) = found.iter().find_map(|(value, _)| value.split_once(':')) {
         if matches!(kind, "files" | "directories") {
-            // Shells complete these best themselves.
+            // Leave paths to the shell's own completion.
             writeln!(io::stdout(), ":{kind}")?;
             return Ok(Exit::Done);
         }
@@ -59,9 +59,9 @@ pub(crate) async fn run(line: &str, breaks: Option<&str>, env: &Env) -> Result<E
     Ok(Exit::Done)
 }
 
-/// Everything that the definitions allow for the last word. A value such as `:plugins` stands for names that [`known`] returns.
+/// Candidates for the last word, according to the definitions. A value such as `:plugins` is a placeholder for names that [`known`] returns.
 fn possible(words: &[String]) -> Words {
-    // After a single `-`, the engine would offer only the short form of an option that has both.
+    // After a single `-`, `clap_complete` would offer only the short form of an option that has both.
     let args = words.iter().map(|word| if word == "-" { "--".into() } else { word.into() }).collect();
     let found = complete(&mut marked(Cli::command()), args, words.len() - 1, None).unwrap_or_default();
     let wants_options = words.last().is_some_and(|word| word.starts_with('-'));
@@ -92,7 +92,7 @@ fn marked(command: Command) -> Command {
             "runtime" | "dir" | "data" => ":directories",
             _ => return arg,
         };
-        // The engine also asks the positional argument about a word that begins an option.
+        // `clap_complete` also calls this completer for words that begin with `-`. Offer nothing for those.
         let is_value = |word: &OsStr| !word.as_encoded_bytes().starts_with(b"-");
         arg.add(ArgValueCompleter::new(move |word: &OsStr| Vec::from_iter(is_value(word).then(|| CompletionCandidate::new(kind)))))
     });

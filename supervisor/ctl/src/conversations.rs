@@ -44,7 +44,7 @@ pub(crate) async fn rebuild(runtime: Option<&Path>, node: Option<u16>, output: O
                 }
             }
             None if heard.elapsed() > SILENT_MAX => {
-                let text = "not every channel worker answers; those that were told go on by themselves: look at `wkctl status`, then call this again";
+                let text = "not every channel worker answers; those that have begun continue: look at `wkctl status`, then call this again";
                 return Err(Failure::new(Exit::Unreachable, text));
             }
             None => {}
@@ -53,8 +53,8 @@ pub(crate) async fn rebuild(runtime: Option<&Path>, node: Option<u16>, output: O
     }
 }
 
-/// Total progress of all channel workers. Starts the job once on each process. `None`: one of them does not answer. Conversations from
-/// before the start are not counted.
+/// Total progress of all channel workers. Starts the job once on each process. `None`: one of them does not answer. Counts from before this
+/// command began are subtracted.
 async fn ask_all(table: &TableWatch, started: &mut HashMap<Incarnation, Progress>) -> Result<Option<Progress>, Failure> {
     let table = table.get();
     let workers: Vec<&Row> = table.instances_of(Daemon::Worker(Pool::Channel)).collect();

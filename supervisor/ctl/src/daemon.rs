@@ -23,7 +23,7 @@ const BACK_WITHIN: Duration = Duration::from_secs(5);
 /// Longest wait until the cluster daemon reports the other nodes. If it hangs, it is restarted within this time.
 const CLUSTER_WITHIN: Duration = Duration::from_secs(20);
 
-/// Finds the daemon that does the work, perhaps on another node, and connects to it.
+/// Finds the active process of a daemon, perhaps on another node, and connects to it.
 pub(crate) async fn dial(daemon: Daemon, runtime: Option<&Path>, node: Option<u16>, env: &Env) -> Result<Channel, Failure> {
     let node_socket = systemd::node_socket(runtime, node, env)?;
     let works = |table: &Table| {
@@ -58,7 +58,7 @@ pub(crate) async fn dial(daemon: Daemon, runtime: Option<&Path>, node: Option<u1
     }
 }
 
-/// Condition that the cluster daemon of this node waits for during its start. Other daemons cannot answer before it.
+/// Returns what the cluster daemon of this node waits for, if it is still starting. Other daemons cannot answer until it is ready.
 async fn waits(table: &Table) -> Option<String> {
     let row = table.instances_of(Daemon::Cluster).find(|row| row.state == RowState::Starting)?;
     let mut cluster = LifecycleClient::new(dial_lazy(row.health_socket.clone()));

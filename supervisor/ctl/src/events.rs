@@ -61,7 +61,7 @@ pub(crate) fn line(event: &pb::Event, paint: Paint) -> String {
 
 /// Prints log lines. `since`: older lines are left out. Unit: ms since 1970.
 pub(crate) async fn logs(mut client: Client, ask: pb::LogsRequest, since: Option<u64>, output: Output) -> Result<Exit, Failure> {
-    // Use the usual width, but for a single daemon the width of its own name.
+    // If only one daemon is named, the name column is only as wide as needed.
     let mut widest = if ask.names.len() == 1 { 0 } else { NAME_WIDTH };
     let (mut named, mut reached): (Vec<String>, Vec<String>) = (Vec::new(), Vec::new());
     let mut lines = client.logs(ask).await?.into_inner();
@@ -82,7 +82,7 @@ pub(crate) async fn logs(mut client: Client, ask: pb::LogsRequest, since: Option
         let value = || serde_json::json!({ "instance": line.instance, "text": line.text });
         match output {
             Output::Json | Output::Yaml => writeln!(io::stdout(), "{}", json::of_stream(&value(), output))?,
-            // Print each name with lines once.
+            // Print the name of each instance that has log lines, once.
             Output::Name if !named.contains(&line.instance) => {
                 writeln!(io::stdout(), "{}", line.instance)?;
                 named.push(line.instance);

@@ -10,7 +10,7 @@ use crate::patient::{self, ANSWER_WITHIN};
 
 /// Message when the running supervisor does not know a call.
 pub(crate) const OLDER: &str =
-    "the supervisor that runs is older than this wkctl and does not know the command; `wkctl reexec` puts the installed one into its place";
+    "the supervisor that runs is older than this wkctl and does not know the command; `wkctl reexec` starts the installed one";
 
 /// Error of a command that could not do its work.
 #[derive(Debug)]
@@ -66,7 +66,7 @@ impl From<io::Error> for Failure {
 
 /// Error when a supervisor is running but does not answer, with advice on what to check.
 pub(crate) fn silent(dir: &Path, text: &str) -> Failure {
-    // Only its own user and root can read the file. For others the message has no pid.
+    // Only the supervisor's user and root can read the lock file. For other users, the message has no pid.
     let lock = std::fs::read_to_string(dir.join("lock")).unwrap_or_default();
     let pid: Option<u32> = lock.trim().strip_prefix("pid ").and_then(|pid| pid.parse().ok());
     let state = pid.and_then(|pid| Some(procfs::process::Process::new(i32::try_from(pid).ok()?).ok()?.stat().ok()?.state));
@@ -76,9 +76,7 @@ pub(crate) fn silent(dir: &Path, text: &str) -> Failure {
         }
         (Some(pid), _) => (
             format!(" (pid {pid})"),
-            format!(
-                "look at `ps -o stat,wchan,time,args -p {pid}` and at its supervisor.log; the daemons do not need it, and the next one adopts them"
-            ),
+            format!("look at `ps -o stat,wchan,time,args -p {pid}` and at its supervisor.log; the daemons keep running without it"),
         ),
         _ => (String::new(), "look at its process and at its supervisor.log".to_owned()),
     };

@@ -1,4 +1,4 @@
-//! Finds the node that is meant, and connects to its supervisor (`docs/protocol/configuration.md` §5).
+//! Finds the node that a command is for, and connects to its supervisor (`docs/protocol/configuration.md` §5).
 
 use std::fs;
 use std::io;
@@ -30,7 +30,7 @@ fn next() -> &'static str {
     next_step(is_native(), is_installed())
 }
 
-/// Runtime folder of the node: by `--runtime`, else by `--node`, else of the only running node.
+/// Finds the runtime folder of the node from `--runtime` or `--node`. Without these options, chooses the only running node.
 pub(crate) fn node_dir(runtime: Option<&Path>, node: Option<u16>, env: &Env) -> Result<PathBuf, Failure> {
     if let Some(dir) = runtime.filter(|d| d.join(SOCKET).try_exists().is_ok_and(|there| there)) {
         return Ok(dir.to_path_buf());
@@ -101,7 +101,7 @@ fn is_stale(socket: &Path) -> bool {
 /// Connects to the supervisor. If that fails, the error says what to do. `within`: timeout for the answer to each call.
 pub(crate) async fn dial(dir: &Path, within: Duration) -> Result<Client, Failure> {
     let path = dir.join(SOCKET);
-    // Connect once directly, because only this error tells a missing supervisor from a missing permission.
+    // Connect once directly, because only this error distinguishes a missing supervisor from a missing permission.
     if let Err(error) = UnixStream::connect(&path) {
         return Err(match error.kind() {
             io::ErrorKind::PermissionDenied => {

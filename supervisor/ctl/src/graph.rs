@@ -49,7 +49,7 @@ fn painted(n: &pb::GraphNode, live: bool, paint: Paint) -> String {
     format!("{plain}{}", paint.state(&n.state, &format!("{mark} {}", n.state)))
 }
 
-/// Begins with the daemons that no other requires. A branch that was already drawn is only named.
+/// Draws a tree whose roots are the daemons that no other requires. If a daemon appears again, its branches are not repeated.
 fn tree(graph: &pb::GraphReply, live: bool, paint: Paint) -> String {
     let mut tree = Tree { graph, live, paint, lines: Vec::new(), drawn: Vec::new() };
     for root in graph.nodes.iter().filter(|n| !graph.nodes.iter().any(|o| o.requires.contains(&n.daemon))) {

@@ -199,7 +199,7 @@ fn finish(state: &ImportState, output: Output) -> Result<Exit, Failure> {
             let line = if out.is_terminal() { "\r\x1b[2K" } else { "" };
             writeln!(out, "{line}{}", table(state))?;
             if end.code == 0 {
-                let next = if state.dry_run { "nothing was changed" } else { "the same command takes what is new" };
+                let next = if state.dry_run { "nothing was changed" } else { "run the same command again to import newer data" };
                 writeln!(out, "{}", if end.text.is_empty() { next.to_owned() } else { format!("{}; {next}", end.text) })?;
             }
         }

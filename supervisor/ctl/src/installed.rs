@@ -27,8 +27,8 @@ pub const FOLDERS: [&str; 6] = [
 /// Exists if systemd is PID 1. Source: sd_booted(3).
 pub const BOOTED: &str = "/run/systemd/system";
 
-/// File beside the node's runtime folder that marks a node of separate units. The units create it (`systemd/wk-quiesce.service`), and a
-/// supervisor removes it, so it shows how the node ran last.
+/// Marker file beside the node's runtime folder. It means that the daemons run as separate systemd units. The units create it
+/// (`systemd/wk-quiesce.service`), and a supervisor removes it, so it shows how the node ran last.
 pub const NATIVE_MARK: &str = "units";
 /// Base of the runtime folder for the packaged units.
 pub const RUNTIME_BASE: &str = "/run/wukongim";
@@ -215,7 +215,7 @@ mod tests {
             file.set_modified(std::time::UNIX_EPOCH + std::time::Duration::from_secs(seconds)).unwrap();
         };
         at(&config, 10);
-        assert!(!older(&made, &[&config]), "never made: no generator here");
+        assert!(!older(&made, &[&config]), "the generator has never run");
         at(&made, 11);
         assert!(!older(&made, &[&config, &none]));
         at(&made, 9);

@@ -1,5 +1,5 @@
 //! Output for programs. The status document is a stable schema, version 1: fields are added, but never renamed or removed
-//! (`testdata/status/v1.json` and the files that follow it are tests for this).
+//! (`testdata/status/v1.json` and its later versions test this).
 
 use std::io::{self, Write};
 

@@ -1,5 +1,5 @@
 //! `wkctl`, the command line of a node. Also contains code that the supervisor shares with it: names, tables for people, names of events,
-//! the quiesce before a stop, and what systemd knows about the node.
+//! the first phase of a stop (quiesce), and what systemd knows about the node.
 //!
 //! Most commands ask the supervisor on `control.sock` (`find.rs`). If systemd runs each daemon as a unit of its own, they use `systemctl`
 //! (`systemd.rs`).

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Most slots of one pool. Limited by the gateway slot field of connection ids (6 bits).
+/// Maximum number of slots (processes) of one pool. Limited by the gateway slot field of connection ids (6 bits).
 pub const SLOTS_MAX: u16 = 64;
 /// Longest wait for accepted work during a stop.
 pub const QUIESCE_DEADLINE: Duration = Duration::from_secs(15);

@@ -8,7 +8,7 @@ use wk_rpc::clock::unix_ms;
 const EXPECTED: &str = "expected an age (2h), a date (2026-05-01) or a time (2026-05-01 08:00, 2026-05-01T08:00:00Z); without a zone it is \
                         that of this machine";
 
-/// Parses an age, or a time in the past. Unit: ms since 1970.
+/// Parses an age, or a time in the past. Returns the time in ms since 1970.
 pub(crate) fn past(text: &str) -> Result<u64, String> {
     read(text.trim(), &Local, u64::try_from(unix_ms()).unwrap_or(0))
 }

@@ -4,7 +4,7 @@ use wk_types::{Daemon, InstanceName, Pool};
 
 /// Largest distance between a typed name and a suggested one. Unit: edits.
 const NEAR: usize = 3;
-/// Most names to suggest.
+/// Maximum number of names to suggest.
 const OFFERED_MAX: usize = 3;
 
 /// Systemd unit of an instance (`systemd/`).
@@ -48,7 +48,7 @@ pub fn possible(given: &[String]) -> Result<(), String> {
     wrong.map_or(Ok(()), |name| Err(unknown(name, &known(Daemon::ALL.map(first)))))
 }
 
-/// Message about an unknown name, with similar names or, if there are none, all known ones. `known`: the shortest kind of names first.
+/// Message about an unknown name, with similar names or, if there are none, all known ones. `known` lists daemons before instances.
 #[must_use]
 pub fn unknown(name: &str, known: &[String]) -> String {
     let within: Vec<&String> = known.iter().filter(|k| !k.contains('@') && !name.is_empty() && k.contains(name)).collect();

@@ -25,7 +25,7 @@ const SERVES_WITHIN: Duration = Duration::from_secs(8);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// A node that was silent for longer is shown as away. Unit: ms.
 const AWAY_MS: u64 = 2_000;
-/// A node that lacks fewer entries than this counts as up to date, because they are on their way.
+/// A node that lacks fewer entries than this counts as up to date, because these entries are probably in flight.
 const ON_THEIR_WAY: u64 = 100;
 
 /// Carries out a command. Without one, shows the nodes.
@@ -46,7 +46,7 @@ pub(crate) async fn run(
             Some(NodesCommand::Upgrade) => {
                 let reply = nodes.upgrade(UpgradeRequest {}).await?.into_inner();
                 let text = match reply.before == reply.now {
-                    true => format!("the cluster uses all that its nodes know: features {}", reply.now),
+                    true => format!("the cluster already uses all available features (level {})", reply.now),
                     false => {
                         format!("the cluster uses features {} now, {} before: older programs refuse its data", reply.now, reply.before)
                     }
@@ -60,7 +60,7 @@ pub(crate) async fn run(
             }
             Some(NodesCommand::Resume { id }) => {
                 nodes.drain(DrainRequest { node: (*id).into(), drained: false }).await?;
-                Ok(json::done(output, &format!("node {id} serves when the one that does cannot any more")))
+                Ok(json::done(output, &format!("node {id} can take over again if the serving node fails")))
             }
             Some(NodesCommand::Remove { id }) => {
                 nodes.remove(RemoveRequest { node: (*id).into() }).await?;
@@ -97,7 +97,7 @@ async fn others_serve(nodes: &mut NodesClient<Channel>, id: u32) -> Result<u32, 
     let began = Instant::now();
     loop {
         if began.elapsed() > SERVES_WITHIN {
-            let text = format!("node {id} serves until another one has everything: `wkctl nodes` says how far they are");
+            let text = format!("node {id} keeps serving until another node has caught up: see `wkctl nodes`");
             return Err(tonic::Status::deadline_exceeded(text));
         }
         let home = nodes.list(NodesRequest {}).await?.into_inner().home;
@@ -247,7 +247,7 @@ fn table(reply: &NodesReply) -> String {
     }
     if reply.features < reply.features_known {
         text.push_str(
-            "\n\nAll nodes know more than the cluster uses: `wkctl nodes upgrade` lets it. There is no way back to the older release then.",
+            "\n\nAll nodes support newer features: `wkctl nodes upgrade` enables them. The older release cannot be used after that.",
         );
     }
     text

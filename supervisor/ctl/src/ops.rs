@@ -79,7 +79,7 @@ async fn follow(mut client: Client, ask: Ask, output: Output, op: &mut u64) -> R
         Ask::Scale(request) => client.scale(request).await,
         Ask::Wait(op) => client.wait_op(pb::OpId { op }).await,
     };
-    let later = "whether the operation began is told by `wkctl op ls`";
+    let later = "`wkctl op ls` shows whether the operation began";
     let mut events = events.map_err(|status| {
         let failure = Failure::from(status);
         if failure.silent { Failure { message: format!("{} ({later})", failure.message), ..failure } } else { failure }

@@ -9,11 +9,10 @@ use wk_proto::supervisor::v1::supervisor_client::SupervisorClient;
 
 pub(crate) type Client = SupervisorClient<Channel>;
 
-/// Longest time until the supervisor answers. It answers from a snapshot or within one turn of its engine, and asks daemons for at most 2
-/// s.
+/// Timeout for an answer from the supervisor. The slowest calls are those in which it queries the daemons, and it waits at most 2 s for them.
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// Whether the call failed because of this timeout. Its status code is the same as for any cancelled call, so only the cause tells.
+/// Whether the call failed because of this timeout. This checks the source of the error, because any cancelled call has the same status code.
 pub(crate) fn gave_up(status: &Status) -> bool {
     std::iter::successors(status.source(), |error: &&(dyn Error + 'static)| (*error).source()).any(|error| error.is::<TimeoutExpired>())
 }

@@ -34,7 +34,7 @@ pub(crate) async fn host(runtime: Option<&Path>, node: Option<u16>, env: &Env) -
     Ok(HostClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
-/// Numbers and states, for completion. Empty if the plugin host does not answer.
+/// Plugin ids and states, for shell completion. Empty if the plugin host does not answer.
 pub(crate) async fn names(runtime: Option<&Path>, node: Option<u16>, env: &Env) -> Vec<(String, String)> {
     let Ok(mut host) = host(runtime, node, env).await else { return Vec::new() };
     let plugins = host.list(pb::ListRequest::default()).await.map(|reply| reply.into_inner().plugins).unwrap_or_default();
@@ -123,7 +123,7 @@ async fn configure(mut host: Host, no: &str, pairs: &[(String, String)], output:
     }
     let request = pb::ConfigureRequest { no: plugin.no.clone(), config: Value::Object(config).to_string() };
     let pushed = answer(host.configure(request)).await?.pushed;
-    json::done(output, &format!("{no} is configured{}", if pushed { "" } else { "; it hears of it when it is connected" }))
+    json::done(output, &format!("{no} is configured{}", if pushed { "" } else { "; the change applies when it connects" }))
 }
 
 async fn answer<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Failure> {

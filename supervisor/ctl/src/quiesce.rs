@@ -1,4 +1,4 @@
-//! Quiesce, the first phase of a stop: work under way is finished before any daemon ends.
+//! Quiesce, the first phase of a stop: work in flight is finished before any daemon ends.
 
 use tokio::time::{Duration, Instant, sleep, timeout};
 use tonic::transport::Channel;
@@ -8,7 +8,7 @@ use wk_types::{Daemon, InstanceName};
 
 use crate::limits::{CALL_TIMEOUT, CLOSE_DEADLINE, INFLIGHT_EVERY};
 
-/// Work under way on the whole node.
+/// Work in flight on the whole node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Report {
     /// Items that were accepted and are not finished.
@@ -23,8 +23,8 @@ pub struct Report {
 /// Runs the first phase of a stop (`docs/supervisor.md` §5): the gateway and the api accept nothing new, accepted work is finished, cursors
 /// are written to disk, and connections close.
 ///
-/// Sends each changed count to `tell_counts`. The last one says that nothing is left to wait for. The caller handles the deadline, and
-/// drops this future then.
+/// Sends each changed count to `tell_counts`. The last call passes `true`: nothing is left to wait for. The caller handles the deadline,
+/// and drops this future then.
 pub async fn run<F>(daemons: Vec<(InstanceName, Channel)>, deadline: Duration, tell_counts: impl Fn(Report, bool) -> F)
 where
     F: Future<Output = ()>,
@@ -33,7 +33,7 @@ where
     let edge = |name: &InstanceName| matches!(name.daemon, Daemon::Gateway | Daemon::Api);
     let (report, ()) = tokio::join!(in_flight(&daemons), tell(daemons.iter().filter(|(n, _)| edge(n)), deadline));
     tell_counts(report, false).await;
-    // Only accept zero twice in a row, because an item that moves between two daemons may be missing in both counts for a moment.
+    // Wait until the count is zero twice in a row, because an item that moves between two daemons may be missing in both counts for a moment.
     let mut zeros = 0;
     while zeros < 2 && Instant::now() < until {
         let report = in_flight(&daemons).await;
@@ -79,7 +79,8 @@ async fn tell(daemons: impl Iterator<Item = &(InstanceName, Channel)>, left: Dur
     futures_util::future::join_all(calls).await;
 }
 
-/// Total of all daemons. One that does not answer counts as 0, because it is being replaced, and the senders still have its items.
+/// Sums the work in flight over all daemons. A daemon that does not answer counts as 0, because it is being replaced, and the senders still
+/// have its items.
 async fn in_flight(daemons: &[(InstanceName, Channel)]) -> Report {
     let calls = daemons.iter().map(|(_, channel)| async move {
         let mut client = LifecycleClient::new(channel.clone());

@@ -16,7 +16,7 @@ use crate::{find, json};
 
 /// Longest time for the exchange: the trial of the new binary, and its start.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// Longest wait until the new supervisor has heard from all daemons. Their check takes up to three seconds.
+/// Longest wait until the new supervisor has heard from all daemons. Probing them takes up to three seconds.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(5);
 /// Pause between two attempts to reach the new supervisor.
 const PAUSE: Duration = Duration::from_millis(10);

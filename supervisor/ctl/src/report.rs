@@ -1,4 +1,4 @@
-//! Tables for people about a start or stop. Pure text, shared by the supervisor's foreground output and `wkctl`.
+//! Formats the tables about a start or stop. They are used by the supervisor's foreground output and `wkctl`.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ pub(crate) fn render(table: &Table) -> String {
     table.lines().map(|l| l.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
 }
 
-/// Milliseconds with one digit and thousands separators: `1,062.9`.
+/// Formats microseconds as milliseconds, with one decimal place and thousands separators: `1,062.9`.
 pub fn ms(us: u64) -> String {
     let tenths = (us + 50) / 100;
     format!("{}.{}", thousands(tenths / 10), tenths % 10)
@@ -122,7 +122,7 @@ pub fn plan_table(plan: &pb::PlanReply) -> String {
     format!("{steps}{}{}", plan.summary, disconnects(plan).map(|text| format!("\n{text}")).unwrap_or_default())
 }
 
-/// Text if an operation disconnects clients.
+/// Warning to show if an operation disconnects clients.
 pub fn disconnects(plan: &pb::PlanReply) -> Option<String> {
     let why = plan.disconnects.as_ref().filter(|why| !why.is_empty())?;
     Some(format!("clients will have to connect again: {why}"))

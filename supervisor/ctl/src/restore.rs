@@ -1,5 +1,5 @@
-//! `wkctl restore`: checks a backup, or unpacks it into an empty data folder while the node is stopped. The first start of the node does
-//! the work that needs the database, as described in a note.
+//! `wkctl restore`: checks a backup, or unpacks it into an empty data folder while the node is stopped. Steps that need the database are
+//! written to a [`Note`], and the node carries them out at its first start.
 
 mod input;
 mod places;
@@ -30,10 +30,10 @@ use input::{Input, Inputs, refused};
 use places::Places;
 use staged::{CONFIG, Staged};
 
-/// Most faults that are listed one by one.
+/// Maximum number of faults to list.
 const FAULTS_TOLD: usize = 20;
 
-/// Whether restored data wait for their first start. The larger they are, the longer it takes.
+/// Whether restored data wait for their first start. That start takes longer the more data there is.
 pub fn awaits_first_start(data: &Path) -> bool {
     data.join(Note::PLACE).exists()
 }
@@ -98,7 +98,7 @@ fn at(ms: u64) -> String {
     wall(i64::try_from(ms).unwrap_or(i64::MAX))
 }
 
-/// Refuses a damaged backup, and names the first fault.
+/// Refuses a damaged backup, and lists the first faults.
 fn whole(name: &str, found: &CheckResult) -> Result<(), Failure> {
     if found.damage.is_empty() {
         return Ok(());
@@ -108,10 +108,10 @@ fn whole(name: &str, found: &CheckResult) -> Result<(), Failure> {
     if let more @ 1.. = found.damage.len().saturating_sub(FAULTS_TOLD) {
         text += &format!("\n  and {more} more");
     }
-    Err(Failure::new(Exit::Incomplete, text + "\ntake another backup, or what is left of this one: --salvage"))
+    Err(Failure::new(Exit::Incomplete, text + "\nuse another backup, or restore the intact part: --salvage"))
 }
 
-/// Refuses what cannot work, before anything is written.
+/// Checks the feature level, the clock, the folders and the free space before anything is written.
 fn may_begin(newest: &Manifest, places: &Places, bytes_of_all: u64, now_ms: u64) -> Result<(), Failure> {
     let usage = |text: String| Err(Failure::new(Exit::Usage, text));
     if newest.features > features::NEWEST {
@@ -154,7 +154,7 @@ impl How {
     }
 }
 
-/// Settings that protected the node: those that were active in its cluster daemon, and those that were added to the file since then.
+/// Security settings of the backed-up node: those that its cluster daemon was using, and those that only its configuration file had.
 fn protections(newest: &Manifest, staged: &Staged) -> Vec<String> {
     let file = wk_config::load_file(Some(&staged.place(CONFIG)), true, &wk_config::Inputs::default());
     let usual = wk_config::Config::default().protections();
@@ -209,7 +209,7 @@ fn restore(inputs: Inputs, places: &Places, how: How, output: Output, stop: &Ato
     Ok(if repair || !lost.is_empty() { Exit::Incomplete } else { Exit::Done })
 }
 
-/// Protecting settings that will be missing at the first start.
+/// Security settings of the backup that will be missing at the first start.
 fn lacks(places: &Places, note: &Note, settings: Option<&Path>) -> Vec<String> {
     let file = settings.filter(|_| places.is_bare);
     let loaded = wk_config::load_file(file, true, &wk_config::Inputs::default());
@@ -218,8 +218,8 @@ fn lacks(places: &Places, note: &Note, settings: Option<&Path>) -> Vec<String> {
     note.protections.iter().filter(|setting| !has(setting)).cloned().collect()
 }
 
-/// Reports the result. `settings`: file with the settings of the backup; `beside`: files that were put beside their places, because
-/// something was there.
+/// Reports the result. `settings`: file with the settings of the backup; `beside`: folders that were restored under another name, because
+/// the usual one was not empty.
 fn tell(
     places: &Places,
     note: &Note,
@@ -228,18 +228,18 @@ fn tell(
     output: Output,
 ) -> Result<(), Failure> {
     let data = places.data.display().to_string();
-    let mut text = format!("{data} has all that was there at {}", at(note.moment_ms));
-    beside.iter().for_each(|path| text += &format!("\nput beside, to compare: {}", path.display()));
+    let mut text = format!("{data} has all data as of {}", at(note.moment_ms));
+    beside.iter().for_each(|path| text += &format!("\nrestored under another name: {}", path.display()));
     lost.iter().for_each(|damage| text += &format!("\nlost: {damage}"));
     if note.salvage {
         text += "\nthe first start repairs the database, which takes as long as reading all of it";
     }
     if let Some(settings) = &settings {
-        text += &format!("\nthe settings of the backup, but for addresses, folders and cluster of the old machine: {}", settings.display());
+        text += &format!("\nthe settings of the backup, without the old machine's addresses, folders and cluster: {}", settings.display());
     }
     let lacks = lacks(places, note, settings.as_deref());
     if !lacks.is_empty() {
-        text += &format!("\nset these before the start, they protected the data, and it is refused without them: {}", lacks.join(", "));
+        text += &format!("\nthe node only starts with these security settings of the backup, so set them first: {}", lacks.join(", "));
     }
     text += &format!("\nstart the node: {}", places.start(settings.as_deref()));
     let beside: Vec<PathBuf> = settings.into_iter().chain(beside).collect();

@@ -45,7 +45,7 @@ fn cells(text: &str) -> impl Iterator<Item = (char, bool)> + '_ {
     })
 }
 
-/// Cuts a line to `width` columns. Colours still end correctly.
+/// Cuts a line to `width` columns. Escape sequences are kept, so that colours are still reset.
 pub(crate) fn fit(line: &str, width: usize) -> String {
     if visible(line) <= width {
         return line.to_owned();
@@ -62,7 +62,7 @@ pub(crate) fn fit(line: &str, width: usize) -> String {
     text
 }
 
-/// A view that is redrawn. Without a terminal, each changed picture is printed once.
+/// A view that is redrawn in place. Without a terminal, the whole view is printed again after each change.
 #[derive(Debug)]
 pub(crate) struct Screen {
     terminal: bool,
@@ -79,7 +79,7 @@ impl Screen {
         Ok(Self { terminal, last: String::new() })
     }
 
-    /// Shows a picture, cut to the height of the terminal.
+    /// Draws the view, cut to the height of the terminal.
     pub(crate) fn draw(&mut self, picture: &str) -> io::Result<()> {
         if picture == self.last {
             return Ok(());

@@ -23,7 +23,7 @@ use crate::table::{self, Look};
 
 /// Redraw at least this often, so that ages and CPU use stay up to date.
 const REDRAW_EVERY: Duration = Duration::from_secs(1);
-/// Longest usual time of a start. A longer one waits for something that a restart does not cure. Unit: ms.
+/// Longest usual time of a start. If a start takes longer, the node waits for something that a restart would not fix. Unit: ms.
 const BEGINS_MS: u64 = 60_000;
 /// Events below the table of `wkctl top`.
 const TOP_EVENTS: usize = 8;
@@ -101,9 +101,8 @@ pub(crate) fn exit(snapshot: &pb::Snapshot, named: bool) -> Exit {
     }
 }
 
-/// Health check for a container. The supervisor restarts failed daemons by itself, and restarting the container does not help against
-/// problems of other nodes, a full disk or a wrong setting. So only a node that does not answer is unhealthy, and one that has just started
-/// is not ready yet.
+/// Health check for a container. The supervisor restarts failed daemons by itself, and restarting the container does not help against problems of
+/// other nodes, a full disk or a wrong setting. So the check only fails if the supervisor does not answer, or during the first minute of a start.
 pub(crate) async fn alive(mut client: Client) -> Result<Exit, Failure> {
     Ok(health(&client.status(pb::StatusRequest::default()).await?.into_inner()))
 }

@@ -10,8 +10,8 @@ use crate::failure::Failure;
 use crate::installed::{self, BOOTED, SUPERVISOR, TARGET};
 use crate::systemd::units;
 
-/// Whether this machine runs the node as separate units, and not under a supervisor. If neither is running, the way in which it ran last
-/// counts, or the one enabled for the next boot.
+/// Whether this machine runs the node as separate units, and not under a supervisor. If neither is running, returns true if the units ran
+/// last or are enabled for the next boot.
 pub(crate) fn is_native() -> bool {
     if !Path::new(BOOTED).exists() {
         return false;

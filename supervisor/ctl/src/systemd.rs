@@ -161,8 +161,7 @@ fn refresh(waiting: &Waiting) -> Result<(), Failure> {
     if installed::is_behind() || behind()? { systemctl(&["daemon-reload"], waiting).map(drop) } else { Ok(()) }
 }
 
-/// Changes the number of slots. Additional slots are enabled units, so they are there again after a boot. The first ones come from the
-/// configuration.
+/// Changes the number of slots. Slots beyond the configured number become enabled units, so that they survive a reboot.
 fn scale(daemon: &str, slots: u32, waiting: &Waiting) -> Result<Exit, Failure> {
     let pool = match daemon.parse() {
         Ok(Daemon::Worker(pool)) => pool,
@@ -173,7 +172,7 @@ fn scale(daemon: &str, slots: u32, waiting: &Waiting) -> Result<Exit, Failure> {
     let slots = slots.ok_or_else(|| Failure::new(Exit::Usage, format!("slots are 1 to {SLOTS_MAX}")))?;
     let configured = configured().into_iter().find(|(p, _)| *p == pool).map_or(1, |(_, slots)| slots);
     if slots < configured {
-        let text = format!("workers.{} is {configured} in {CONFIG}: lower it there, then `wkctl restart`, then this again", pool.name());
+        let text = format!("workers.{} is {configured} in {CONFIG}: lower it there, run `wkctl restart`, and try again", pool.name());
         return Err(Failure::new(Exit::Usage, text));
     }
     let (up, down) = units::scaled(pool, slots, &loaded()?);

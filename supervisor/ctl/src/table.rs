@@ -16,7 +16,7 @@ use crate::words::state_name;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Look {
     pub(crate) paint: Paint,
-    /// Whether to show all columns, and reasons without cuts.
+    /// Whether to show all columns, and the reasons in full.
     pub(crate) wide: bool,
     /// Width of the terminal. `None`: there is no terminal, so nothing is cut.
     pub(crate) width: Option<usize>,
@@ -26,12 +26,12 @@ pub(crate) struct Look {
 const OPTIONAL: [&str; 7] = ["FDS", "CPU", "MEM", "WHY", "UP", "PID", "RESTARTS"];
 const COLUMNS: [&str; 10] = ["NAME", "STATE", "READY", "PID", "UP", "RESTARTS", "CPU", "MEM", "FDS", "WHY"];
 const WIDE: [&str; 11] = ["NAME", "STATE", "READY", "PID", "GEN", "UP", "RESTARTS", "CPU", "MEM", "FDS", "WHY"];
-/// Columns of a live view, which has one line for each instance. The most important ones are left out last.
+/// Columns of a live view, which has one line for each instance. `FLAT_OPTIONAL` is the order in which a narrow terminal drops them.
 const FLAT: [&str; 9] = ["NAME", "STATE", "PID", "UP", "RESTARTS", "CPU", "MEM", "FDS", "WHY"];
 const FLAT_OPTIONAL: [&str; 7] = ["FDS", "UP", "PID", "WHY", "RESTARTS", "MEM", "CPU"];
 /// Prefix of a reason below its line.
 const BELOW: &str = "     ↳ ";
-/// Indentation that only these reasons have.
+/// Indentation by which such a reason is recognized.
 const BELOW_INDENT: &str = "     ";
 
 /// CPU use by instance, in tenths of a percent. If a value is missing, the mean since the start of the process is shown.
@@ -161,7 +161,7 @@ fn rows(snapshot: &pb::Snapshot, rates: &Rates) -> Vec<Row> {
 
 /// Components of an instance.
 fn parts(instance: &pb::InstanceStatus) -> Vec<Row> {
-    // A ready daemon gives a reason for a component that does not serve, unless the configuration does not use the component.
+    // If a ready daemon gives no reason why a component is not serving, the configuration does not use that component.
     let state = |c: &pb::Component| match (c.serving, instance.state() == State::Ready && c.why.is_empty()) {
         (true, _) => "serving".to_owned(),
         (false, true) => "not used".to_owned(),
@@ -175,7 +175,7 @@ fn pool(daemon: &str, group: &[pb::InstanceStatus]) -> Row {
     let ready = group.iter().filter(|i| i.state() == State::Ready).count();
     let restarts: u32 = group.iter().map(|i| i.restarts).sum();
     let last = group.iter().filter(|i| i.restarts > 0).map(|i| i.last_restart_ms_ago).min();
-    // State of a pool: that of its processes if all have the same, else degraded.
+    // If all processes of the pool have the same state, the pool has that state. Otherwise it is degraded.
     let state = match group {
         [first, rest @ ..] if rest.iter().all(|i| i.state == first.state) => state_name(first.state),
         _ => "degraded".to_owned(),
@@ -391,7 +391,7 @@ mod tests {
         }
     }
 
-    /// Test files that are never edited protect the schema for programs. New fields go into a new file beside them.
+    /// Golden files protect the JSON schema, and are never edited. To add fields, add a new file.
     #[test]
     fn json_follows_the_golden_schema() {
         let golden = |text| serde_json::from_str::<serde_json::Value>(text).unwrap();

@@ -45,7 +45,7 @@ pub(crate) fn of_limit(count: u32, max: u64) -> String {
     format!("{count}/{short}")
 }
 
-/// Formats a time as UTC: `2026-11-23 14:05:09.123`.
+/// Formats a time as UTC: `2026-11-23 14:05:09.123Z`.
 pub(crate) fn wall(ms: i64) -> String {
     let time = std::time::UNIX_EPOCH + std::time::Duration::from_millis(u64::try_from(ms).unwrap_or(0));
     humantime::format_rfc3339_millis(time).to_string().replace('T', " ")

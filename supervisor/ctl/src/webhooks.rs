@@ -1,4 +1,5 @@
-//! `wkctl webhooks` and `wkctl webhook`: shows endpoints, waiting messages and dead letters. The api answers.
+//! `wkctl webhooks` and `wkctl webhook`: shows endpoints, waiting messages and *dead letters* (events whose delivery was given up). The
+//! data comes from the api.
 
 mod show;
 
@@ -139,7 +140,7 @@ pub(crate) fn tested(name: &str, reply: &pb::TestReply, output: Output) -> Resul
     finish(output, &value, &show::tested(name, reply), reply.taken)
 }
 
-/// Prints the result. If a backend did not accept something, the command fails, and nothing has changed.
+/// Prints the result. `done` is false if a backend did not accept something, and then the command fails.
 fn finish(output: Output, value: &serde_json::Value, text: &str, done: bool) -> Result<Exit, Failure> {
     match output {
         Output::Table if !done => return Err(Failure::new(Exit::Incomplete, text)),

@@ -30,7 +30,7 @@ pub(crate) async fn run(mut client: Client, name: Option<String>, output: Output
     json::print(output, &value, reply.chain.iter().map(|l| l.name.as_str()).collect(), || text(&reply, paint))
 }
 
-/// An instance that should run but does not. One that only waits for another is the last choice.
+/// Finds an instance that should run but is not ready. Prefers one that is not just waiting for another.
 fn at_fault(snapshot: pb::Snapshot) -> Option<String> {
     let missing = snapshot.instances.into_iter().filter(|instance| instance.wanted && instance.state() != State::Ready);
     missing.min_by_key(|instance| instance.state() == State::Waiting).map(|instance| instance.name)

@@ -7,7 +7,7 @@ use wk_types::Exit;
 
 use crate::failure::Failure;
 
-/// Ctrl-C, a stop by systemd, and the end of the terminal. Once this value was created, none of them ends the process by itself.
+/// Catches SIGINT, SIGTERM and SIGHUP. After this value is created, these signals no longer end the process.
 #[derive(Debug)]
 pub(crate) struct Ends {
     interrupt: Signal,
@@ -36,5 +36,5 @@ impl Ends {
 
 /// Error of an interrupted command.
 pub(crate) fn interrupted() -> Failure {
-    Failure::new(Exit::Cancelled, "interrupted: nothing of it is left")
+    Failure::new(Exit::Cancelled, "interrupted: no partial files are left")
 }

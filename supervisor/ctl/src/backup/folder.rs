@@ -1,4 +1,4 @@
-//! Backups in a folder: their names, the newest full one, and which ones are deleted. Other files are never touched.
+//! Manages backups in a folder: names them, finds the newest full one, and deletes old ones. Other files are never touched.
 
 use std::fs::{self, File};
 use std::io;
@@ -66,7 +66,7 @@ pub(super) fn full(path: &Path) -> Result<Backup, Failure> {
     let shown = path.display();
     match read(path) {
         Ok(Some(backup)) if backup.manifest.since.is_none() => Ok(backup),
-        Ok(Some(_)) => Err(usage(format!("{shown} has itself only what was new then: name the full backup that it was made with"))),
+        Ok(Some(_)) => Err(usage(format!("{shown} is an incremental backup: name the full backup that it is based on"))),
         Ok(None) => Err(Failure::new(Exit::Incomplete, format!("{shown} is cut or damaged: make a new full backup"))),
         Err(ReadError::Read { source, .. }) => Err(wrong(path, &source)),
         Err(err) => Err(usage(format!("{shown}: {err}"))),
@@ -83,7 +83,8 @@ pub(super) fn tidy(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Deletes incomplete files of killed runs, and all except `keep` backups of the cluster to which `newest` belongs. Returns the deleted backups.
+/// Deletes incomplete files of killed runs. Then deletes old backups of the same cluster as `newest`, so that `keep` are left. Returns the
+/// deleted backups.
 pub(super) fn thin(folder: &Path, newest: &Path, keep: Option<u32>) -> Result<Vec<PathBuf>, Failure> {
     let failed = |path: &Path, err: &io::Error| {
         let text = format!("{} is whole, but an older one could not be deleted: {}: {err}", newest.display(), path.display());

@@ -44,7 +44,7 @@ impl Part {
         path.push(PART);
         let path = PathBuf::from(path);
         if !clear_with(&path, lock).map_err(|err| wrong(&path, &err))? {
-            let text = format!("another backup is written to {}; if none is, delete that file", path.display());
+            let text = format!("another backup is being written to {}; if none is, delete that file", path.display());
             return Err(Failure::new(Exit::Temporary, text));
         }
         let made = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path);
@@ -76,7 +76,7 @@ impl Part {
         self.whole = true;
         let folder = self.to.parent().unwrap_or(Path::new("/"));
         match File::open(folder).and_then(|folder| folder.sync_all()) {
-            // Some network folders cannot be synced. Their server does that.
+            // Some network folders cannot be synced. Their server is responsible for durability.
             Err(err) if !matches!(err.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Err(wrong(folder, &err)),
             _ => Ok(found),
         }
@@ -163,7 +163,7 @@ mod tests {
         }
     }
 
-    /// As on an SMB share, where opening it again ends with EACCES.
+    /// On an SMB share, opening a locked file a second time fails with EACCES.
     #[test]
     fn a_file_is_checked_without_opening_it_again() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Progress of a backup or restore: one line that is updated on a terminal, a line every 10 s in a pipe, or objects for programs.
+//! Prints the progress of a backup or restore. On a terminal, one line is updated in place. Otherwise a line or a JSON object is printed every 10 s.
 
 use std::fmt;
 use std::io::{self, IsTerminal, Write};

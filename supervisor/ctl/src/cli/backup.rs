@@ -6,30 +6,32 @@ use wk_config::ByteSize;
 
 /// Exit codes of a backup.
 pub(super) const BACKUP_CODES: &str = "Exit codes:
-  0  the whole file is written     69  the node does not run
-  5  the disk is full, or broken   75  another backup is made
-  64 not possible like this        77  not permitted: call it as root, or as the user of the node";
+  0  the backup is complete        69  the node does not run
+  5  the disk is full or broken    75  another backup is running
+  64 the request is not possible   77  not permitted: call it as root, or as the user of the node";
 
 /// Exit codes of a restore.
 pub(super) const RESTORE_CODES: &str = "Exit codes:
-  0  restored; --check: it is whole     64  the folder is not empty, or this is not the file that is needed
-  5  damaged or cut, or the disk is     75  the node runs
-     full; nothing was changed, but     77  not permitted
-     --salvage has restored the rest";
+  0   restored; with --check: the backup is intact
+  5   the backup is damaged or truncated, or the disk is full. Nothing was changed,
+      except with --salvage, which restores the intact part
+  64  the folder is not empty, or this is the wrong backup
+  75  the node is running
+  77  not permitted";
 
-/// What to write, and where.
+/// Arguments of `wkctl backup`.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct BackupArgs {
-    /// File; or a folder, where it gets a name with the time; `-`: standard output
+    /// Target file, a folder in which a file with a timestamp is created, or `-` for standard output
     #[arg(value_name = "FILE|FOLDER/|-")]
     pub(crate) to: PathBuf,
-    /// Only what is new since this full backup, which a restore needs too; of a folder its newest
+    /// Make an incremental backup based on this full backup, or on the newest one in this folder; a restore needs both
     #[arg(long, value_name = "FULL")]
     pub(crate) since: Option<PathBuf>,
-    /// Then delete the oldest backups of this node in the folder, and leave N
+    /// Afterwards, delete this node's older backups in the folder, so that N are left
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) keep: Option<u32>,
-    /// Read no more than this in a second, so that clients do not notice; default: 64MB
+    /// Maximum read rate per second, to protect the latency of clients; default: 64MB
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     pub(crate) limit: Option<u64>,
     /// Leave out the programs of plugins and their data
@@ -37,12 +39,12 @@ pub(crate) struct BackupArgs {
     pub(crate) no_plugins: bool,
 }
 
-/// What to read, and where to put it.
+/// Arguments of `wkctl restore`.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct RestoreArgs {
-    /// Backup; `-`: standard input
+    /// Backup file, or `-` for standard input
     pub(crate) file: PathBuf,
-    /// What was new since then, made with --since
+    /// Incremental backup, made with `wkctl backup --since`
     pub(crate) increment: Option<PathBuf>,
     /// Configuration of the node that gets the data; default: that of the installed package, else the built-in values
     #[arg(long, value_name = "FILE", conflicts_with_all = ["data", "check"])]
@@ -50,13 +52,13 @@ pub(crate) struct RestoreArgs {
     /// Folder for data, as for `wksupervisor run`; must be empty
     #[arg(long, value_name = "DIR", conflicts_with = "check")]
     pub(crate) data: Option<PathBuf>,
-    /// Only look whether it is whole
+    /// Only check that the backup is intact
     #[arg(long)]
     pub(crate) check: bool,
-    /// Take what is whole of a damaged backup, and say what was lost
+    /// Restore the intact part of a damaged backup, and list what was lost
     #[arg(long, conflicts_with = "check")]
     pub(crate) salvage: bool,
-    /// Let the node start also without settings that protected it, such as tokenAuthOn and managerToken
+    /// Let the node start without the security settings of the backup, such as tokenAuthOn and managerToken
     #[arg(long, conflicts_with = "check")]
     pub(crate) other_settings: bool,
 }

@@ -7,75 +7,75 @@ use crate::moment::past;
 /// Commands about one plugin.
 #[derive(Debug, Subcommand)]
 pub(crate) enum PluginCommand {
-    /// Fetches a program into the folder of plugins, where it starts
+    /// Downloads a plugin into the plugin folder and starts it
     Install {
-        /// Address; ${os} and ${arch} stand for this machine, #sha256=… at the end is checked
+        /// URL; ${os} and ${arch} are replaced with the values of this machine; append #sha256=… to verify the download
         url: String,
     },
-    /// Changes its configuration, which it hears at once; without KEY=VALUE shows it
+    /// Changes the configuration of a plugin at once; without KEY=VALUE, shows it
     Configure {
-        /// Number, as `wkctl plugins` shows it
+        /// Plugin id, as `wkctl plugins` shows it
         plugin: String,
-        /// What to set; without a value: what to unset
+        /// Keys to set; an empty value unsets the key
         #[arg(value_name = "KEY=VALUE", value_parser = parse_pair)]
         pairs: Vec<(String, String)>,
     },
-    /// Ends its process and starts it again, also after a stop
+    /// Restarts a plugin, or starts one that was stopped
     Restart {
-        /// Number, as `wkctl plugins` shows it
+        /// Plugin id, as `wkctl plugins` shows it
         plugin: String,
     },
-    /// Ends its process until it is restarted by command
+    /// Stops a plugin until `wkctl plugin restart`
     Stop {
-        /// Number, as `wkctl plugins` shows it
+        /// Plugin id, as `wkctl plugins` shows it
         plugin: String,
     },
-    /// Ends it and deletes its program and configuration
+    /// Stops a plugin and deletes its program and configuration
     Remove {
-        /// Number, as `wkctl plugins` shows it
+        /// Plugin id, as `wkctl plugins` shows it
         plugin: String,
         /// Delete its data too
         #[arg(long)]
         purge: bool,
     },
-    /// Shows what it printed last
+    /// Shows the last log lines of a plugin
     Log {
-        /// Number, as `wkctl plugins` shows it
+        /// Plugin id, as `wkctl plugins` shows it
         plugin: String,
-        /// Lines, at most 200
+        /// Number of lines, at most 200
         #[arg(short = 'n', long, default_value_t = 100)]
         lines: u32,
     },
-    /// Shows dead letters: stored messages that it refused again and again, or that were too old
+    /// Shows dead letters: stored messages that the plugin refused repeatedly, or that expired
     Dead {
-        /// Number, as `wkctl plugins` shows it
+        /// Plugin id, as `wkctl plugins` shows it
         plugin: String,
-        /// Removes them
+        /// Delete the dead letters
         #[arg(long)]
         forget: bool,
     },
-    /// Sends dead letters again, oldest first; exit code 5 when some are not taken
+    /// Sends dead letters again, oldest first; exit code 5 if some are not accepted
     RetryDead {
-        /// Number, as `wkctl plugins` shows it
+        /// Plugin id, as `wkctl plugins` shows it
         plugin: String,
     },
-    /// Passes over the stored messages that wait for it, so that it is told of new ones at once
+    /// Skips the plugin's backlog of stored messages, so that it gets new ones at once
     Skip {
-        /// Number, as `wkctl plugins` shows it
+        /// Plugin id, as `wkctl plugins` shows it
         plugin: String,
     },
-    /// Sends it stored messages once more, beside the new ones
+    /// Sends stored messages to a plugin again, in parallel with new ones
     Replay {
-        /// Number, as `wkctl plugins` shows it
+        /// Plugin id, as `wkctl plugins` shows it
         plugin: String,
-        /// Begin there: so long ago (2h), or a time (2026-05-01 08:00, with or without a zone); default: all that are still kept
+        /// Where to begin: an age (2h) or a time (2026-05-01 08:00, with or without a time zone); default: the oldest stored message
         #[arg(long, value_name = "TIME", value_parser = past)]
         from: Option<u64>,
     },
 }
 
 impl PluginCommand {
-    /// The same command for a webhook, if it is about stored messages. For those, a plugin is an endpoint like a webhook.
+    /// Converts a command about stored messages into the matching webhook command. Plugins receive stored messages like webhooks do.
     pub(crate) fn of_endpoint(&self) -> Option<WebhookCommand> {
         let name = |plugin: &str| format!("plugin:{plugin}");
         Some(match self {
@@ -91,34 +91,34 @@ impl PluginCommand {
 /// Commands about one webhook.
 #[derive(Debug, Subcommand)]
 pub(crate) enum WebhookCommand {
-    /// Sends a request without events; exit code 5 when it is not taken
+    /// Sends a request without events; exit code 5 if it is not accepted
     Test {
         /// Name, as `wkctl webhooks` shows it
         webhook: String,
     },
-    /// Shows dead letters: what the backend refused again and again, or what was too old
+    /// Shows dead letters: events that the backend refused repeatedly, or that expired
     Dead {
         /// Name, as `wkctl webhooks` shows it
         webhook: String,
-        /// Removes them
+        /// Delete the dead letters
         #[arg(long)]
         forget: bool,
     },
-    /// Sends dead letters again, oldest first; exit code 5 when some are not taken
+    /// Sends dead letters again, oldest first; exit code 5 if some are not accepted
     RetryDead {
         /// Name, as `wkctl webhooks` shows it
         webhook: String,
     },
-    /// Passes over what waits, so that new messages are told at once
+    /// Skips the backlog, so that new messages are sent at once
     Skip {
         /// Name, as `wkctl webhooks` shows it
         webhook: String,
     },
-    /// Sends messages once more, beside the new ones, marked with the header `webhook-replay: 1`
+    /// Sends old messages again, in parallel with new ones, and marks them with the header `webhook-replay: 1`
     Replay {
         /// Name, as `wkctl webhooks` shows it
         webhook: String,
-        /// Begin there: so long ago (2h), or a time (2026-05-01 08:00, with or without a zone); default: all that are still kept
+        /// Where to begin: an age (2h) or a time (2026-05-01 08:00, with or without a time zone); default: the oldest stored message
         #[arg(long, value_name = "TIME", value_parser = past)]
         from: Option<u64>,
     },
@@ -127,7 +127,7 @@ pub(crate) enum WebhookCommand {
 /// Commands about one receiver of alerts.
 #[derive(Debug, Subcommand)]
 pub(crate) enum AlertCommand {
-    /// Sends a message that says that it is a test; exit code 5 when it is not taken
+    /// Sends a test message; exit code 5 if it is not accepted
     Test {
         /// Name, as `wkctl alerts` shows it
         receiver: String,

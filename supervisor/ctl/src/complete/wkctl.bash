@@ -1,4 +1,4 @@
-# Completion of wkctl for bash. What is possible comes from wkctl itself, which asks the supervisor when one runs.
+# Completion of wkctl for bash. The candidates come from `wkctl complete`, which asks the supervisor if one is running.
 _wkctl() {
     local candidate
     COMPREPLY=()

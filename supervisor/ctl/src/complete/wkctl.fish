@@ -1,4 +1,4 @@
-# Completion of wkctl for fish. What is possible comes from wkctl itself, which asks the supervisor when one runs.
+# Completion of wkctl for fish. The candidates come from `wkctl complete`, which asks the supervisor if one is running.
 function __wkctl_complete
     set -l lines (wkctl complete -- (commandline --current-process --cut-at-cursor | string collect) 2>/dev/null)
     if test "$lines[1]" = :directories

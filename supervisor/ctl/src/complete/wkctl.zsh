@@ -1,5 +1,5 @@
 #compdef wkctl
-# Completion of wkctl for zsh. What is possible comes from wkctl itself, which asks the supervisor when one runs.
+# Completion of wkctl for zsh. The candidates come from `wkctl complete`, which asks the supervisor if one is running.
 _wkctl() {
     local -a lines names open
     local line

@@ -8,7 +8,7 @@ use crate::report::{plain_table, render};
 use crate::screen;
 use crate::text::age;
 
-/// Name of a plugin: its number, or its file if it has not reported a number yet.
+/// Name of a plugin: its id (`no`), or its file name if it has not reported an id yet.
 pub(super) fn name(plugin: &pb::Plugin) -> &str {
     if plugin.no.is_empty() { &plugin.name } else { &plugin.no }
 }
@@ -39,14 +39,14 @@ pub(super) fn value(plugin: &pb::Plugin, lines: &[String]) -> Value {
     })
 }
 
-/// Table with one line for each plugin. Below it, the reason if one does not run, and its last log lines.
+/// Table with one line for each plugin. Below each line come the plugin's last error and its last log lines.
 pub(super) fn table(plugins: &[(&pb::Plugin, Vec<String>)], now_ms: i64, paint: Paint) -> String {
     if plugins.is_empty() {
         return "no plugins: put a program (.wkp) into the folder of plugins, or `wkctl plugin install URL`".to_owned();
     }
     let columns = ["PLUGIN", "STATE", "VERSION", "UP", "RESTARTS", "CALLS", "FAILED", "MEDIAN", "P99"];
     let mut table = plain_table(&columns, columns.len());
-    // Never wrap these lines, because further text belongs to each of them.
+    // Never wrap these lines, because the code below expects one line per plugin.
     table.set_content_arrangement(comfy_table::ContentArrangement::Disabled);
     for (plugin, _) in plugins {
         let up = u64::try_from(now_ms - plugin.started_at_ms).unwrap_or(0);

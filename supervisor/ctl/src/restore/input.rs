@@ -40,7 +40,7 @@ impl Input {
     }
 }
 
-/// A full backup and an increment, or one of the two.
+/// A full backup, an incremental backup (*increment*), or both.
 #[derive(Debug)]
 pub(super) struct Inputs {
     first: Input,
@@ -79,7 +79,7 @@ impl Inputs {
         match &self.first.reader.manifest().since {
             Some(since) => {
                 let (name, then) = (&self.first.name, at(since.moment_ms));
-                let text = format!("{name} has only what was new since the full backup of {then}: wkctl restore THAT {name}");
+                let text = format!("{name} is an increment to the full backup of {then}: wkctl restore THAT {name}");
                 Err(Failure::new(Exit::Usage, text))
             }
             None => Ok(()),

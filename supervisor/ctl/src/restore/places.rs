@@ -19,8 +19,8 @@ const SETTINGS: &str = "wukongim.restored.yaml";
 const OF_CONTAINER: &str = "wukongim/wk.yaml";
 /// Folder that every new file system contains.
 const OF_THE_DISK: &str = "lost+found";
-/// Parts of the data that may exist before `cluster`: a restore moves them first, and a refused start can leave them. Without `cluster`
-/// they are not a node.
+/// Subfolders that may exist without `cluster`, because a restore moves them into place first, or a failed start left them. Without
+/// `cluster`, they do not count as the data of a node.
 const EARLY: [&str; 3] = ["api", "plugin-host", "supervisor"];
 /// Longest wait for the lock of a supervisor that is stopping.
 const STOPS_WITHIN: Duration = Duration::from_secs(2);
@@ -42,12 +42,13 @@ pub(super) struct Places {
     pub(super) start: String,
     /// Whether the node has no configuration of its own, so that it starts with the settings of the backup.
     pub(super) is_bare: bool,
-    /// Protecting settings that the node already has, from its configuration or from variables.
+    /// Security settings that the node already has, from its configuration or from variables.
     pub(super) protections: Vec<String>,
 }
 
 impl Places {
-    /// Reads the folders from a configuration: `file`, else the built-in values with `data`, else that of the installed package.
+    /// Reads the folders from the configuration in `file`. Without `file`, uses the defaults if `data` is given, and otherwise the
+    /// configuration of the installed package.
     pub(super) fn of(file: Option<&Path>, data: Option<&Path>, env: &Env) -> Result<Self, Failure> {
         let refused = |err: wk_config::ConfigError| Failure::new(Exit::BadConfig, err.to_string());
         let is_container = env.get("WK_CONTAINER").is_some_and(|value| !value.is_empty()) && file.is_none() && data.is_none();
@@ -86,7 +87,7 @@ impl Places {
     }
 
     fn with(config: &Config, start: String) -> Self {
-        // Keep a link to another disk.
+        // Resolve symbolic links, so that a link to another disk is not replaced.
         let real = |path: PathBuf| fs::canonicalize(&path).unwrap_or(path);
         let (data, raft) = (config.data_path(), config.raft_path());
         Self {
@@ -102,7 +103,7 @@ impl Places {
         }
     }
 
-    /// Command that starts this node, if this file has the settings of the backup.
+    /// Command that starts this node. `settings`: file with the settings of the backup.
     pub(super) fn start(&self, settings: Option<&Path>) -> String {
         // In a container the node reads this file by default.
         let named = settings.filter(|file| self.is_bare && !file.ends_with(OF_CONTAINER));
@@ -162,7 +163,7 @@ pub(super) fn is_vacant(folder: &Path) -> Result<bool, Failure> {
     Ok(names(folder)?.iter().all(|name| name == ASIDE))
 }
 
-/// First path that does not exist, of `path`, `path-2`, …
+/// Returns the first of `path`, `path-2`, `path-3` and so on that does not exist.
 pub(super) fn free(path: &Path) -> PathBuf {
     let (stem, kind) = (path.file_stem().unwrap_or_default().to_string_lossy(), path.extension().map(|kind| kind.to_string_lossy()));
     let numbered = |n: u32| path.with_file_name(kind.as_ref().map_or_else(|| format!("{stem}-{n}"), |kind| format!("{stem}-{n}.{kind}")));

@@ -50,7 +50,7 @@ impl Staged {
                 staged.used.push(folder);
             }
         }
-        // Move the data last. No node can start without them, so no node starts without its plugins if the restore is killed.
+        // Move the data folder last. Then a restore that is killed cannot leave a node that has its data but not its plugins.
         staged.used.rotate_left(1);
         for folder in staged.used.clone() {
             staged.make(&folder)?;
@@ -97,8 +97,8 @@ impl Staged {
         made.and_then(|()| note.write(&aside)).map_err(|err| wrong(&aside, &err))
     }
 
-    /// Moves everything to its place. Returns the file with the settings of the backup, if there is one, and the files that were put beside
-    /// their places because something was there.
+    /// Moves everything to its place. Returns the file with the settings of the backup, if there is one, and the folders that were restored
+    /// under another name because the usual one was not empty.
     pub(super) fn publish(mut self, places: &Places) -> Result<(Option<PathBuf>, Vec<PathBuf>), Failure> {
         let text = self.configuration().map_err(|err| wrong(&self.data, &err))?;
         for folder in self.used.clone() {
@@ -119,7 +119,7 @@ impl Staged {
         Ok((settings, moved.map(|(there, _)| there.clone()).collect()))
     }
 
-    /// Moves the unpacked files of a folder to their places. `cluster` is last, because without it the others are not a node.
+    /// Moves the unpacked files of a folder to their places. `cluster` is last, because the restore only counts as complete when it exists.
     fn put(&mut self, folder: &Path) -> io::Result<()> {
         let aside = folder.join(ASIDE);
         let mut names: Vec<_> = fs::read_dir(&aside)?.map(|entry| entry.map(|entry| entry.file_name())).collect::<Result<_, _>>()?;

@@ -214,7 +214,7 @@ fn salvage_leaves_out_what_is_damaged() {
     let places = places(&node);
     let refused = restored(&file, None, &places, false).unwrap_err();
     assert!(refused.message.contains(TABLE) && refused.message.contains("--salvage") && !node.exists(), "{refused}");
-    assert_eq!(restored(&file, None, &places, true).unwrap(), Exit::Incomplete, "a script hears that something is lost");
+    assert_eq!(restored(&file, None, &places, true).unwrap(), Exit::Incomplete, "the exit code reports the loss");
     assert_eq!(below(&node), ["data/api/password", "data/cluster/restored"]);
     assert!(Note::read(&places.data).unwrap().unwrap().salvage);
 }

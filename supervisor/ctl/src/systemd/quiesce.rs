@@ -1,5 +1,5 @@
-//! Quiesces a node of separate systemd units, as the supervisor does before the first SIGTERM. systemd stops `wk-quiesce.service` before
-//! all daemons, and its stop command runs this.
+//! Quiesces a node of separate systemd units: it accepts no new work and finishes the accepted work, as under the supervisor. systemd stops
+//! `wk-quiesce.service` before all daemons, and its stop command runs this.
 
 use std::fs;
 use std::io::{self, Write};

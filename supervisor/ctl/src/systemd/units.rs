@@ -1,4 +1,4 @@
-//! Converts between units and instances, and parses the output of `systemctl show`. Pure.
+//! Converts between units and instances, and parses the output of `systemctl show`. It does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +31,7 @@ pub(crate) fn known(list: &str, configured: &[(Pool, u16)]) -> Vec<String> {
     all.into_iter().map(unit).collect()
 }
 
-/// State of the two ways to run a node, according to systemd.
+/// Data that shows whether the node runs under the supervisor or as separate units.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Ways<'a> {
     /// Output of `systemctl show` with [`WAYS`] for the supervisor's unit, the target and the units of the daemons.

@@ -1,4 +1,4 @@
-//! Output about webhooks, for people and for programs. Pure text.
+//! Formats the output about webhooks, as text and as JSON.
 
 use comfy_table::ContentArrangement;
 use serde_json::{Value, json};
@@ -11,7 +11,7 @@ use crate::paint::Paint;
 use crate::report::{plain_table, render};
 use crate::text::{age, wall};
 
-/// Characters of a body in the table. `-o json` shows all of it.
+/// Maximum number of characters of a body in the table. `-o json` shows all of it.
 const BODY_CHARS: usize = 60;
 /// Prefix that marks the name of a plugin among the names of webhooks.
 const PLUGIN: &str = "plugin:";
@@ -57,7 +57,7 @@ pub(super) fn state(endpoint: &pb::Endpoint, now_ms: u64) -> String {
     }
 }
 
-/// Table of endpoints. Below it, problems and advice.
+/// Table of endpoints, followed by their problems and advice.
 pub(super) fn table(endpoints: &[pb::Endpoint], now_ms: u64, paint: Paint) -> String {
     if endpoints.is_empty() {
         return "no webhook is configured: set webhook.httpAddr, or webhook.endpoints for several backends".to_owned();
@@ -103,18 +103,16 @@ fn advice(endpoint: &pb::Endpoint, now_ms: u64) -> Vec<String> {
             let hint = if endpoint.error.contains(" 410") { "" } else { "; you need not do anything here" };
             text.push(format!("  Messages wait{kept} and are sent in order when it is back{hint}."));
             text.push(format!("  Is it back?                         wkctl webhook test {name}"));
-            text.push(format!("  Give up what waits, go on at once:  wkctl webhook skip {name}"));
+            text.push(format!("  Skip the waiting messages:          wkctl webhook skip {name}"));
         }
         EndpointState::Slow if !endpoint.error.is_empty() => {
             text.push(format!("\n{name} takes events, but not each of them{why}"));
-            text.push(
-                "  What it refuses is sent again, alone. Refused between others that are taken, it becomes a dead letter.".to_owned(),
-            );
+            text.push("  What it refuses is sent again, alone. If others succeed meanwhile, it becomes a dead letter.".to_owned());
         }
         EndpointState::Slow => {
             text.push(format!("\n{name} is behind"));
-            text.push("  It gets what waits, oldest first. If LAG grows, let it answer 200 first and work afterwards.".to_owned());
-            text.push(format!("  Give up what waits, go on at once:  wkctl webhook skip {name}"));
+            text.push("  It gets the backlog, oldest first. If LAG grows, make it answer 200 before it does its work.".to_owned());
+            text.push(format!("  Skip the waiting messages:          wkctl webhook skip {name}"));
         }
         _ if endpoint.refused > 0 => {
             text.push(format!("\n{name} refused {} of its last {} requests{why}", endpoint.refused, endpoint.requests));
@@ -123,9 +121,9 @@ fn advice(endpoint: &pb::Endpoint, now_ms: u64) -> Vec<String> {
         _ => {}
     }
     if endpoint.dead > 0 {
-        text.push(format!("\n{name} has {}: what it never took", count(endpoint.dead, "dead letter")));
+        text.push(format!("\n{name} has {}: events that it never accepted", count(endpoint.dead, "dead letter")));
         text.push(format!("  Which, and why:                     wkctl webhook dead {name}"));
-        text.push(format!("  Its backend is mended, send them:   wkctl webhook retry-dead {name}"));
+        text.push(format!("  Send them again after a fix:        wkctl webhook retry-dead {name}"));
     }
     if let Some(replay) = &endpoint.replay {
         let behind = if replay.at_ms > 0 { format!(", {} behind", age(now_ms.saturating_sub(replay.at_ms))) } else { String::new() };
@@ -138,7 +136,7 @@ fn advice(endpoint: &pb::Endpoint, now_ms: u64) -> Vec<String> {
     text
 }
 
-/// Command about an endpoint. For a plugin, it is `wkctl plugin`.
+/// Builds the command line to suggest for an endpoint: `wkctl webhook …`, or `wkctl plugin …` for a plugin.
 fn command(name: &str, verb: &str) -> String {
     name.strip_prefix(PLUGIN).map_or_else(|| format!("wkctl webhook {verb} {name}"), |no| format!("wkctl plugin {verb} {no}"))
 }
@@ -184,7 +182,7 @@ pub(super) fn skipped(name: &str, reply: &pb::SkipReply, now_ms: u64) -> String 
     let mut text = format!("{what} were passed over; {name} gets what comes from now on");
     if messages > 0 {
         let old = now_ms.saturating_sub(reply.oldest_ms).div_ceil(60_000).max(1);
-        text.push_str(&format!("\nto send the messages beside it: {} --from {old}m", command(name, "replay")));
+        text.push_str(&format!("\nto send the skipped messages too: {} --from {old}m", command(name, "replay")));
     }
     if notices > 0 {
         text.push_str("\nnotices about users cannot be sent again");

@@ -1,4 +1,4 @@
-//! `wksupervisor check`: finds all problems that would keep a node from running, before anything starts. Each finding names the next step.
+//! `wksupervisor check`: finds all problems that would keep a node from running, before anything starts. Each finding says how to fix it.
 //!
 //! The check changes nothing. It binds ports for a moment, without listening. Errors make the exit code 78; warnings do not.
 
@@ -61,8 +61,8 @@ pub fn run(source: &Source, env: &Env, units: &[&Path]) -> (Vec<Finding>, Option
         found.extend(bounds::files(config, &run_as));
     }
     if run_as.unit.is_some() && installed::is_behind() {
-        let text = format!("{TARGET} and its sockets follow an older configuration");
-        found.push(warning("units", text, "systemctl daemon-reload, before that set is started"));
+        let text = format!("{TARGET} and its sockets were generated from an older configuration");
+        found.push(warning("units", text, "systemctl daemon-reload, before the target is started"));
     }
     found.extend(kernel());
     found.extend(uring::look(read.as_ref().map(|(config, _)| config), &run_as));
@@ -113,7 +113,7 @@ fn readable(run_as: &RunAs, file: &Path) -> Option<Finding> {
     (!run_as.judge.may(file, Want::Read)).then(|| error("configuration", format!("{shown} cannot be read by {name}"), next))
 }
 
-/// Reports a full disk. A node starts on it, but stores nothing.
+/// Reports a full disk. A node can start with a full disk, but cannot store anything.
 fn disks(config: &Config) -> Option<Finding> {
     let reserve = config.settings.storage.disk_reserve.0;
     let disk = [&config.data_dir, &config.raft_dir].into_iter().filter_map(|folder| Disk::of(folder).ok()).min_by_key(|disk| disk.free)?;
@@ -151,7 +151,7 @@ fn folder(run_as: &RunAs, what: &'static str, path: &Path) -> Finding {
     }
 }
 
-/// Reports a runtime folder of another user, which the start refuses.
+/// Reports a runtime folder that belongs to another user. The node would refuse to start.
 fn foreign(run_as: &RunAs, dir: &Path) -> Option<Finding> {
     let (base, uid) = (dir.parent()?, run_as.judge.uid);
     // systemd gives the folders that it creates to the user of the unit.
@@ -165,7 +165,7 @@ fn foreign(run_as: &RunAs, dir: &Path) -> Option<Finding> {
     Some(error("folder", text, next))
 }
 
-/// Reports restored data that the start refuses, because settings that protected them are missing.
+/// Reports security settings that restored data had, but this configuration lacks. The node would refuse to start.
 fn unprotected(config: &Config) -> Option<Finding> {
     let missing = Note::read(&config.data_dir).ok()??.missing(&config.settings.protections());
     let text = format!("the restored data were protected by settings that are missing: {}", missing.join(", "));
@@ -173,7 +173,7 @@ fn unprotected(config: &Config) -> Option<Finding> {
     (!missing.is_empty()).then(|| error("data", text, next))
 }
 
-/// Mode of a folder in which other users can replace files of the node. Folders of root are accepted, because root chose their mode.
+/// Returns the mode of a folder if other users can replace files in it. Folders of root are accepted, because root chose their mode.
 fn open_to_others(dir: &Path) -> Option<u32> {
     let meta = fs::metadata(dir).ok()?;
     let mode = meta.permissions().mode() & 0o7777;
@@ -181,7 +181,7 @@ fn open_to_others(dir: &Path) -> Option<u32> {
 }
 
 /// Compares the longest stop with the stop timeout of the systemd unit (row 73 of `docs/faults.md`). A killed process counts as gone,
-/// because the supervisor waits only briefly for one that the kernel does not end.
+/// because the supervisor waits only briefly for one that survives SIGKILL.
 fn deadlines(config: &Config, unit: Option<&Unit>) -> Finding {
     let (sum, path) = config.spec.longest_stop();
     let quiesce = QUIESCE_DEADLINE + CLOSE_DEADLINE;
@@ -204,7 +204,7 @@ fn deadlines(config: &Config, unit: Option<&Unit>) -> Finding {
     if most <= limit {
         return fine("deadlines", format!("{text}; TimeoutStopSec is {} s ({place})", limit.as_secs()));
     }
-    let text = format!("{text}; TimeoutStopSec is {} s ({place}), more time is asked for while it goes on", limit.as_secs());
+    let text = format!("{text}; TimeoutStopSec is {} s ({place}), a longer stop asks systemd for more time", limit.as_secs());
     warning("deadlines", text, format!("TimeoutStopSec={} in the unit, or a shorter supervisor.stopTimeout", most.as_secs()))
 }
 
@@ -218,7 +218,7 @@ fn files(run_as: &RunAs) -> Finding {
     warning("limits", format!("at most {limit} open files, for all connections"), format!("LimitNOFILE={NOFILE} in the unit, or ulimit -n"))
 }
 
-/// Checks optional kernel features, and says what is used instead (row 79 of `docs/faults.md`).
+/// Checks optional kernel features, and says what each missing one means (row 79 of `docs/faults.md`).
 fn kernel() -> Vec<Finding> {
     let upgrade = "run Linux 5.10 or newer";
     let have = |ok: bool, what: &str, instead: Finding| if ok { fine("kernel", what) } else { instead };
@@ -240,7 +240,7 @@ fn kernel() -> Vec<Finding> {
     ]
 }
 
-/// Report for people, with the worst findings last, and the exit code.
+/// Returns the report as text, with the worst findings last, and the exit code.
 #[must_use]
 pub fn report(found: &[Finding]) -> (String, Exit) {
     let mut sorted: Vec<&Finding> = found.iter().collect();
@@ -371,7 +371,7 @@ mod tests {
         assert_eq!(find(&found, "configuration", "cannot be read by nobody").level, Level::Error);
         assert!(find(&found, "folder", "data folder").next.contains("ReadWritePaths="));
         assert_eq!(find(&found, "limits", "at most 4096").level, Level::Warning);
-        assert!(find(&found, "cgroup", "the unit says no Delegate=").next.contains("Delegate=yes"));
+        assert!(find(&found, "cgroup", "the unit has no Delegate=").next.contains("Delegate=yes"));
         for key in ["memoryMax", "pidsMax"] {
             assert!(find(&found, "cgroup", &format!("supervisor.daemons.api.{key}")).level == Level::Warning);
         }

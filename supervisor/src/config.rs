@@ -28,7 +28,7 @@ pub struct Source {
     /// Base of the runtime folder; overrides supervisor.runtimeDir
     #[arg(long, value_name = "DIR")]
     pub runtime: Option<PathBuf>,
-    /// Unknown keys are errors
+    /// Treat unknown configuration keys as errors
     #[arg(skip)]
     pub strict: bool,
 }
@@ -65,9 +65,9 @@ pub struct Config {
     pub settings: wk_config::Config,
     /// All keys as JSON for the daemons, secrets included.
     pub json: String,
-    /// Keys whose new values wait for the next start of the supervisor.
+    /// Keys whose new values only take effect at the next start of the supervisor.
     pub waiting: Vec<String>,
-    /// Source of each key that was set ([`wk_config::Loaded::sources`]). Empty after a refused file.
+    /// Source of each key that was set ([`wk_config::Loaded::sources`]). Empty if the file was invalid and an older configuration is in use.
     pub sources: BTreeMap<String, String>,
     /// Values of keys from sources of lower priority ([`wk_config::Loaded::overruled`]).
     pub overruled: BTreeMap<String, String>,
@@ -75,7 +75,7 @@ pub struct Config {
     pub hash: String,
     /// Fingerprint of all keys that a daemon reads, for each daemon.
     pub fingerprints: BTreeMap<Daemon, u64>,
-    /// Marks of the configuration that other nodes of a cluster compare ([`wk_config::Config::marks`]).
+    /// One-byte hashes of the settings that must be equal on all nodes of a cluster ([`wk_config::Config::marks`]).
     pub marks: Vec<u8>,
     pub data_dir: PathBuf,
     pub logs_dir: PathBuf,
@@ -88,7 +88,7 @@ pub struct Config {
     pub slots: BTreeMap<Daemon, u16>,
     /// Choice of control groups for the daemons.
     pub cgroup: Choice,
-    /// Folder of the raft log: its own, or inside the data folder.
+    /// Folder of the raft log. It is in the data folder, unless `storage.raftDir` is set.
     pub raft_dir: PathBuf,
     /// Folders that plugins and their host write.
     pub plugin_dirs: Vec<PathBuf>,
@@ -139,9 +139,9 @@ pub enum LoadError {
     #[error("{} has lost all of its keys, as after a save that failed: write them again", .0.display())]
     Lost(PathBuf),
     /// The configuration that an earlier supervisor has left cannot be read.
-    #[error("what holds until the next start of the supervisor")]
+    #[error("read the configuration that is in use")]
     Held(#[from] JsonError),
-    /// The path of this program is unknown, so the folder of the binaries is too.
+    /// The path of this program is unknown, so the binaries of the daemons cannot be found.
     #[error("find the folder of the binaries")]
     BinDir(#[source] std::io::Error),
 }
@@ -181,8 +181,8 @@ impl Config {
         Self::of(source, env, rustix::process::geteuid().as_raw(), usable, &[])
     }
 
-    /// Reads the configuration as user `uid` would see it, and ignores the keys in `without`. `usable` tells whether that user can use a
-    /// base of the runtime folder.
+    /// Reads the configuration as user `uid` would see it, and ignores the keys in `without`. `usable` returns whether that user can create
+    /// the runtime folder in a given parent folder.
     pub fn of(source: &Source, env: &Env, uid: u32, usable: impl Fn(&Path) -> bool, without: &[String]) -> Result<Self, LoadError> {
         let mut flags = Vec::new();
         if let Some(data) = &source.data {
@@ -200,7 +200,7 @@ impl Config {
         let Loaded { config, warnings, sources, left_out, overruled } = loaded;
         let runtime_dir = wk_config::runtime_dir(&config, env, uid, usable)?;
         let bin_dir = match env.get("WK_BIN_DIR") {
-            // Relative to this process, unlike the folders of the node, because daemons run in another working folder.
+            // Resolve the path against the working folder of this process, because daemons run in another one.
             Some(dir) => absolute(Path::new(dir)).into(),
             None => std::env::current_exe().map_err(LoadError::BinDir)?.parent().map_or_else(PathBuf::new, Path::to_path_buf),
         };
@@ -275,7 +275,7 @@ impl Config {
         wanted.find(|(_, files)| !may(*files)).map(|(daemon, files)| LoadError::Files { daemon, files })
     }
 
-    /// Keeps the current values (`own`, from [`crate::reload::own`]) of keys that only change at the next start of the supervisor.
+    /// Keeps the old values of keys that only change at the next start of the supervisor. `own` has these values ([`crate::reload::own`]).
     pub fn holding(self, own: &BTreeMap<String, String>) -> Result<Self, LoadError> {
         let (json, waiting) = crate::reload::holding(&self.json, own);
         if waiting.is_empty() {
@@ -295,7 +295,7 @@ impl Config {
         let held = Self::build(source, env, Loaded { config, ..Loaded::default() }, uid, usable)?;
         let why = crate::failure::chain(refused);
         let why = why.split_whitespace().collect::<Vec<_>>().join(" ");
-        Ok(Self { refused: Some(format!("{why}; what held before holds; correct it, then `wkctl reload`")), ..held })
+        Ok(Self { refused: Some(format!("{why}; the previous configuration stays in use; correct it, then `wkctl reload`")), ..held })
     }
 
     /// Path of a daemon's program.
@@ -418,7 +418,7 @@ fn slots(config: &wk_config::Config) -> BTreeMap<Daemon, u16> {
     slots
 }
 
-/// Short hash by which people tell configurations apart.
+/// Short hash that identifies a configuration in the status.
 fn short_hash(text: &str) -> String {
     format!("{:06x}", fnv1a(text.as_bytes()) >> 40)
 }

@@ -1,4 +1,4 @@
-//! Foreground output for people, copied to a caller that waits for the start of a detached supervisor.
+//! Console output of the supervisor. If it runs detached, the process that waits for its start gets a copy.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
@@ -12,7 +12,7 @@ use crate::outlet::Outlet;
 use wk_ctl::paint::Paint;
 use wk_ctl::report;
 
-/// Lines queued for a slow reader. More are counted and left out.
+/// Maximum number of lines queued for a slow reader. Further lines are dropped and counted.
 const LINES_MAX: usize = 1_024;
 
 /// Standard output of the supervisor. Writing never blocks. Dropping it waits briefly until the last lines are written.
@@ -32,7 +32,7 @@ impl Console {
     pub fn new(no_color: bool, waiter: Option<File>) -> Self {
         let terminal = io::stdout().is_terminal();
         if let Some(Err(err)) = waiter.as_ref().map(|w| rustix::io::ioctl_fionbio(w, true)) {
-            tracing::debug!(%err, "a caller that does not read can hold us up");
+            tracing::debug!(%err, "a caller that does not read can block the supervisor");
         }
         Self { paint: Paint { on: terminal && !no_color }, terminal, out: lines_to(io::stdout()), left_out: 0, waiter, password: None }
     }
@@ -93,7 +93,7 @@ impl Console {
         self.line(&format!("{name} {} · node {node_id} · supervisor {pid} · data {data}", env!("CARGO_PKG_VERSION")));
     }
 
-    /// Prints news about one instance.
+    /// Prints a message about one instance.
     pub fn instance(&mut self, name: InstanceName, bad: bool, text: &str) {
         let mark = match (bad, text.starts_with("ready")) {
             (true, _) => self.paint.bad("✗"),
@@ -103,7 +103,7 @@ impl Console {
         self.line(&format!("{mark} {name} {text}"));
     }
 
-    /// Prints news about an operation.
+    /// Prints a message about an operation.
     pub fn op(&mut self, instance: Option<InstanceName>, text: &str) {
         self.line(&instance.map_or_else(|| text.to_owned(), |name| format!("{name}: {text}")));
     }
@@ -159,7 +159,7 @@ mod tests {
             Console { paint: Paint::default(), terminal: false, out: lines_to(out), left_out: 0, waiter: None, password: None };
         let text = "x".repeat(1_000);
         let mut lines = 0;
-        // A pipe holds 64 lines, and the queue a thousand. Nobody reads them, so both are soon full.
+        // A pipe holds 64 of these lines, and the queue holds about a thousand. Nobody reads them, so both are soon full.
         while lines < 2_000 || console.left_out == 0 {
             console.line(&text);
             lines += 1;

@@ -48,7 +48,8 @@ impl Shared {
         status
     }
 
-    /// Adds components that do not work to the explanation of one instance. The instance is also the first in its own chain of causes.
+    /// Adds components that do not work to the explanation of one instance. Also updates the first entry in the chain of causes, which is
+    /// the same instance.
     async fn explain_trouble(&self, reply: &mut pb::WhyReply) {
         let Some(instance) = &mut reply.instance else { return };
         if self.add_troubles(std::slice::from_mut(instance), false).await
@@ -59,10 +60,11 @@ impl Shared {
         }
     }
 
-    /// Asks the daemons for the state of their components, and lists them with `deep`. Returns whether a component of a ready daemon does not work.
+    /// Asks the daemons for the state of their components. With `deep`, also adds the components to `instances`. Returns whether a
+    /// component of a ready daemon does not work.
     async fn add_troubles(&self, instances: &mut [pb::InstanceStatus], deep: bool) -> bool {
-        // Only ask ready daemons that may have something to report: the cluster about a full disk, the api about closed channels, and those with
-        // TLS about their certificate.
+        // Only ask ready daemons that may have something to report. The cluster reports a full disk, the api reports closed channels, and
+        // daemons with TLS report problems with their certificate.
         let addresses = self.snapshot.borrow().node.addresses.clone();
         let sealed = |labels: &[&str]| addresses.iter().any(|a| labels.iter().any(|l| a.split(' ').next() == Some(l)));
         let talks = [(Daemon::Cluster, true), (Daemon::Gateway, sealed(&["wss", "tls"])), (Daemon::Api, true)];
@@ -307,8 +309,7 @@ impl Supervisor for ControlService {
 
     async fn reexec(&self, request: Rq<pb::ReexecRequest>) -> Result<Response<pb::ReexecReply>, Status> {
         let actor = peer::actor(&request);
-        // Programs are installed together. If the new cluster program cannot read the data, the new supervisor could not roll the daemons
-        // either.
+        // Programs are installed together. Refuse if the new cluster program cannot read the data, because the upgrade could not be completed.
         if let Err(refusal) = self.0.reads_data(Kind::Roll, &[]).await {
             return Ok(Response::new(pb::ReexecReply { code: refusal.code(), message: refusal.message }));
         }

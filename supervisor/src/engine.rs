@@ -1,4 +1,5 @@
-//! Runs the table's decisions: feeds it facts and carries out its actions. Owns every child process. Runs on the main thread.
+//! The engine passes facts to the [`Table`], which makes all decisions, and carries out the actions that it returns. The engine owns every
+//! child process and runs on the main thread.
 
 mod act;
 pub(crate) mod blocking;
@@ -76,7 +77,7 @@ use tasks::Tasks;
 /// Update period of status texts that contain a time, while an operation or a change of state is in progress.
 const REFRESH: Duration = Duration::from_secs(1);
 
-/// Sends facts about one generation to the engine.
+/// Sends facts about one process (generation) of a daemon to the engine.
 #[derive(Debug, Clone)]
 pub(crate) struct FactSender {
     tx: mpsc::Sender<Msg>,
@@ -152,7 +153,7 @@ pub struct Engine {
     counters: Arc<Counters>,
     console: Console,
     notifier: Notifier,
-    /// `None`: it is over.
+    /// First start of the node. `None`: it is over.
     first: Option<FirstStart>,
     leaving: Leaving,
 }

@@ -5,10 +5,10 @@
 //! queue, so that no client can block the engine.
 //!
 //! Invariants: [`table`] makes all decisions, and other modules carry them out. Each instance has at most one live process. Signals are
-//! sent through a pidfd, so that they never reach another process. Only the process group of a child that is not reaped yet is signalled by
-//! its number. Children do not write their output into a pipe to the supervisor, so neither can block the other.
+//! sent through a pidfd, so that they never reach another process. The only exception is the process group of a child that is not reaped
+//! yet, which is signalled by its id. Children do not write their output into a pipe to the supervisor, so neither can block the other.
 //!
-//! Deliberately absent: consensus, storage, message handling.
+//! This crate deliberately has no consensus, storage or message handling.
 
 pub mod check;
 pub mod config;

@@ -1,4 +1,4 @@
-//! Every bound of the supervisor.
+//! All limits and timeouts of the supervisor.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ pub const LINK_BACKLOG: i32 = 4_096;
 pub const CONTROL_BACKLOG: i32 = 128;
 /// Longest pause between two attempts of the first start.
 pub const START_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// Crashes within [`CRASH_LOOP_WINDOW`] that raise the flag `crash_loop`.
+/// Number of crashes within [`CRASH_LOOP_WINDOW`] that count as a crash loop.
 pub const CRASH_LOOP_COUNT: usize = 5;
 /// Window of [`CRASH_LOOP_COUNT`].
 pub const CRASH_LOOP_WINDOW: Duration = Duration::from_secs(60);
@@ -22,7 +22,7 @@ pub const RESTART_BUCKET: usize = 10;
 pub const RESTART_WINDOW: Duration = Duration::from_secs(10);
 /// After this many crashes before Ready, a start operation is rolled back.
 pub const START_ATTEMPTS: u32 = 3;
-/// After clients are admitted, a start waits this long for optional daemons before it reports.
+/// When the required daemons are ready, a start waits this long for optional daemons before it reports its result.
 pub const OPTIONAL_GRACE: Duration = Duration::from_secs(2);
 /// Time to write a core file between SIGABRT and SIGKILL.
 pub const ABORT_GRACE: Duration = Duration::from_secs(5);
@@ -51,19 +51,19 @@ pub const LOG_TAIL_LINES: usize = 20;
 pub const LOG_TAIL_BYTES: u64 = 64 << 10;
 /// Pause between two checks for logs over `supervisor.logBytes`. A log can exceed this size by what is written during the pause.
 pub const LOG_LOOK_EVERY: Duration = Duration::from_secs(10);
-/// Commands waiting for the engine; more are refused with `RESOURCE_EXHAUSTED`.
+/// Maximum number of commands that wait for the engine. More are refused with `RESOURCE_EXHAUSTED`.
 pub const COMMANDS_MAX: usize = 64;
 /// Facts queued from the watching tasks to the engine. A task waits when the queue is full.
 pub const FACTS_MAX: usize = 1024;
-/// Events of one operation kept for a slow reader. At this number the reader is dropped, and the operation goes on.
+/// Maximum number of events of one operation queued for a slow reader. Then the reader is dropped, and the operation continues.
 pub const OP_EVENTS_MAX: usize = 1024;
-/// Operations that wait for others. More are refused (exit code 75).
+/// Maximum number of operations that wait for others. More are refused (exit code 75).
 pub const OPS_WAITING_MAX: usize = 16;
-/// Finished operations that are remembered, so that a request with the same key joins, and their result can be queried.
+/// Number of finished operations whose results are kept, for queries and for retries with the same idempotency key.
 pub const OPS_DONE_MAX: usize = 64;
 /// Past events of one operation that a later caller still receives.
 pub const OP_HISTORY_MAX: usize = 64;
-/// In a roll, a new generation must be Ready for this long before the next instance is replaced.
+/// In a rolling restart, a new process must be Ready for this long before the next instance is replaced.
 pub const MIN_READY: Duration = Duration::from_secs(2);
 /// Number of past starts whose times are kept, to estimate the next one.
 pub const STARTS_KEPT: usize = 5;
@@ -71,7 +71,7 @@ pub const STARTS_KEPT: usize = 5;
 pub const EVENT_RING: usize = 4096;
 /// Events queued from the engine to the control thread. More are dropped and counted.
 pub const EVENTS_QUEUE_MAX: usize = 1024;
-/// Events that a subscriber may lag behind. Then it is told how many it missed, and is disconnected.
+/// Maximum number of events by which a subscriber may lag. Beyond that, it is told how many it missed, and is disconnected.
 pub const EVENT_SUBSCRIBER_MAX: usize = 512;
 /// The event file is moved to `.1` above this size. Unit: bytes.
 pub const EVENT_FILE_BYTES_MAX: u64 = 16 << 20;
@@ -91,25 +91,24 @@ pub const STATUS_EVERY: Duration = Duration::from_secs(1);
 /// Longest time between the clone of a child and its exec. During it the child has copies of the supervisor's descriptors.
 pub const BIRTH_WAIT: Duration = Duration::from_secs(1);
 
-/// Log files in one stream.
+/// Maximum number of log files in one stream.
 pub const LOG_STREAM_MAX: usize = 256;
 /// Descriptor numbers below this are reserved for those passed to a child. The supervisor moves its own above them first.
 pub const LOW_FDS: i32 = 32;
 /// Soft limit of open files, which the supervisor sets for itself and its children.
 pub const NOFILE: u64 = 1 << 20;
-/// Processes left by a killed supervisor get this long after SIGTERM.
+/// Time from SIGTERM to SIGKILL for processes that a killed supervisor left.
 pub const LEFTOVER_DEADLINE: Duration = Duration::from_secs(5);
-/// Time after SIGTERM for a cluster daemon that a killed supervisor left.
+/// Time from SIGTERM to SIGKILL for a cluster daemon that a killed supervisor left.
 pub const LEFTOVER_DEADLINE_CLUSTER: Duration = Duration::from_secs(15);
 
 const _: () = assert!(FAST_DEADLINE.as_millis() < TERM_DEADLINE.as_millis(), "fast shortens");
 const _: () = assert!(TERM_DEADLINE.as_millis() <= TERM_DEADLINE_CLUSTER.as_millis(), "the store gets the longest time");
 /// Longest wait until the processes that a dead daemon left in its control group have ended. The kernel needs 2 ms.
 pub const LEAF_EMPTY_WAIT: Duration = Duration::from_millis(500);
-/// After an adoption, the node table of the predecessor stays published for at most this long, until the adopted processes answer health
-/// checks.
+/// After a takeover, the old node table stays published until the adopted processes answer health checks, but at most this long.
 pub const ADOPT_HOLD: Duration = Duration::from_secs(1);
-/// Longest wait for the marker of a process whose fork a killed supervisor had begun.
+/// Longest wait for a process that a killed supervisor had just forked. It can only be identified after its exec.
 pub const INTENT_WAIT: Duration = Duration::from_millis(500);
 /// Longest wait for the exit status of a process that is not our child. Its parent has to reap it first.
 pub const EXIT_STATUS_WAIT: Duration = Duration::from_millis(200);
@@ -121,7 +120,7 @@ pub const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 pub const SPARE_FDS: usize = 16;
 /// Descriptors that the supervisor needs for each instance: pidfd, two connections and their halves, and those of its spawn.
 pub const FDS_PER_INSTANCE: usize = 8;
-/// Period in which the work of a process is measured, if its deadline is extended while it makes progress.
+/// Interval between measurements of a process whose deadline is extended while it makes progress.
 pub const WORK_EVERY: Duration = Duration::from_millis(500);
 /// Units of work (1 ms of CPU, 64 KiB of input or output) within [`WORK_EVERY`] that count as progress. An idle daemon does one or two.
 pub const WORK_MIN: u64 = 20;
@@ -136,10 +135,10 @@ pub const START_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 pub const FIRST_START_TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 /// A cluster daemon that is still flushing is killed after this time.
 pub const HARD_STOP: Duration = Duration::from_secs(300);
-/// Pause between two checks for missing sockets in the runtime folder. Both this check and the check of the logs have the same period, so
-/// that an idle control thread wakes only once for them.
+/// Pause between two checks for missing sockets in the runtime folder. The check of the logs has the same period, so that an idle control
+/// thread wakes only once for both.
 pub const MEND_EVERY: Duration = LOG_LOOK_EVERY;
-/// Longest delay that an operator can set for the restart of a process that he kills. For a longer pause, he has to stop the instance.
+/// Longest restart delay that an operator can set when killing a process. For a longer pause, stop the instance.
 pub const BACK_AFTER_MAX: Duration = Duration::from_secs(60);
 /// Pause after a failed accept. The usual cause is that no descriptors are free.
 pub const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(50);

@@ -35,7 +35,7 @@ pub struct Counters {
     pub health_rtt: Histogram,
     /// Delay of the engine's thread in handling liveness checks that were due.
     pub engine_lag: Histogram,
-    /// Reports of links without progress.
+    /// Reports that a connection between daemons makes no progress.
     pub stalls: IntCounter,
     /// Processes taken over from an earlier supervisor.
     pub adopted: IntCounter,
@@ -76,7 +76,7 @@ impl Default for Counters {
                 daemon,
                 ("phase", &PHASES),
             ),
-            stop_seconds: page.histogram_vec("wk_supervisor_stop_seconds", "Time of an ordered stop. Unit: s.", &OP_BUCKETS_S, daemon),
+            stop_seconds: page.histogram_vec("wk_supervisor_stop_seconds", "Time of a requested stop. Unit: s.", &OP_BUCKETS_S, daemon),
             op_seconds: page.histogram_grid(
                 "wk_supervisor_op_seconds",
                 "Time of starts, stops, restarts, rolls and scales, their waiting included. Unit: s.",
@@ -87,16 +87,16 @@ impl Default for Counters {
             health_rtt: page.histogram("wk_supervisor_health_rtt_seconds", "Time of a liveness check. Unit: s.", LATENCY_BUCKETS_S),
             engine_lag: page.histogram(
                 "wk_supervisor_engine_lag_seconds",
-                "How late the supervisor came to checks that were due. Unit: s.",
+                "Delay of the supervisor in running checks that were due. Unit: s.",
                 LATENCY_BUCKETS_S,
             ),
             stalls: page.counter("wk_supervisor_stall_reports_total", "Reports of a daemon that takes no messages from another."),
             adopted: page.counter("wk_supervisor_adopted_total", "Processes taken over from an earlier supervisor."),
             events_dropped: page.counter("wk_supervisor_events_dropped_total", "Events lost because the supervisor was behind."),
             events_folded: page
-                .counter("wk_supervisor_events_folded_total", "Events of crash loops that were held back, to be told as one."),
+                .counter("wk_supervisor_events_folded_total", "Events of crash loops that were held back, to be reported as one."),
             events_unwritten: page.counter("wk_supervisor_events_unwritten_total", "Events that could not be written to events.jsonl."),
-            log_rotations: page.counter("wk_supervisor_log_rotations_total", "Logs that reached their bound and went on anew."),
+            log_rotations: page.counter("wk_supervisor_log_rotations_total", "Logs that reached their size limit and were rotated."),
             journal_dropped: page.counter("wk_supervisor_journal_dropped_total", "Events that the systemd journal did not take."),
             page,
         }

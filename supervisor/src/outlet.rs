@@ -33,14 +33,15 @@ impl<T: Send + 'static> Outlet<T> {
             }
         };
         if let Err(err) = Builder::new().name(name.into()).spawn(run) {
-            tracing::warn!(%err, name, "no thread, nothing is written there");
+            tracing::warn!(%err, name, "no thread could be started, this output is lost");
         }
         Self(words)
     }
 }
 
 impl<T> Outlet<T> {
-    /// Queues a message. False: the queue is full, and the message is lost. If the thread has ended, the reader is gone, which is no error.
+    /// Queues a message. False: the queue is full, and the message is lost. Returns true if the thread has ended, because a missing reader
+    /// is not an error.
     pub(crate) fn say(&self, word: T) -> bool {
         !matches!(self.0.try_send(Word::Say(word)), Err(TrySendError::Full(_)))
     }

@@ -1,5 +1,4 @@
-//! Ends the process when any thread panics. A supervisor that lacks a thread is worse than a dead one, whose daemons the next supervisor
-//! adopts.
+//! Ends the process when any thread panics. This is safer than running without that thread, because the next supervisor adopts the daemons.
 
 use std::panic;
 

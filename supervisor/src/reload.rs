@@ -1,7 +1,7 @@
-//! Compares two configurations: which keys differ, which daemons read them, and when the change takes effect. Pure.
+//! Compares two configurations: which keys differ, which daemons read them, and when the change takes effect. It does no I/O.
 //!
-//! Policies, deadlines and pool sizes take effect at once. Daemons read everything else when they start, so a change needs new generations
-//! (`pending restart`). A few keys belong to the supervisor itself and wait for its own restart.
+//! Policies, deadlines and pool sizes take effect at once. Daemons read everything else when they start, so a change needs a restart of
+//! these daemons (`pending restart`). A few keys belong to the supervisor itself and wait for its own restart.
 
 use std::collections::BTreeMap;
 
@@ -101,8 +101,8 @@ const READERS: &[(&str, &[Daemon])] = &[
 
 const LIMITS: [&str; 5] = ["memoryMax", "pidsMax", "cpuWeight", "filesMax", "orphans"];
 
-/// Keys that take effect only when the supervisor itself is restarted, because it has locked these folders, uses this identity, or started its
-/// processes with these values. Until then, new generations of daemons get the old values ([`holding`]).
+/// Keys that take effect only when the supervisor itself is restarted, because it has locked these folders, uses this identity, or started
+/// its processes with these values. Until then, restarted daemons get the old values ([`holding`]).
 const OWN: [&str; 14] = [
     "rootDir",
     "dataDir",
@@ -124,8 +124,8 @@ const OWN: [&str; 14] = [
 const OWN_READ: [(&str, &[Daemon]); 4] =
     [("rootDir", &Daemon::ALL), ("dataDir", &Daemon::ALL), ("cluster.nodeId", &Daemon::ALL), ("workers.oneProcess", &WORKERS)];
 
-/// Daemon of a key `supervisor.daemons.<daemon>.<limit>`. Limits, and the policy that ties a process to the supervisor, are set when the
-/// process is started.
+/// Returns the daemon in a key `supervisor.daemons.<daemon>.<limit>`. These keys need a restart, because they are applied when the process
+/// is started.
 fn limit_of(key: &str) -> Option<Daemon> {
     let (daemon, field) = key.strip_prefix("supervisor.daemons.")?.rsplit_once('.')?;
     LIMITS.contains(&field).then(|| daemon.parse().ok()).flatten()
@@ -165,7 +165,7 @@ pub fn diff(old: &str, new: &str) -> Vec<Change> {
         .collect()
 }
 
-/// Keys that wait for the next supervisor, with their values in this configuration ([`wk_config::Config::to_json`]).
+/// Keys that only take effect at the next start of the supervisor, with their values in this configuration ([`wk_config::Config::to_json`]).
 pub fn own(json: &str) -> BTreeMap<String, String> {
     let mut keys = values(json);
     keys.retain(|key, _| OWN.contains(&key.as_str()));
@@ -192,7 +192,7 @@ pub(crate) fn values(json: &str) -> BTreeMap<String, String> {
     serde_json::from_str(json).unwrap_or_default()
 }
 
-/// Fingerprint per daemon of all keys that it reads. A generation with another fingerprint runs with an old configuration.
+/// For each daemon, a fingerprint of all keys that it reads. A process with another fingerprint runs with an old configuration.
 pub fn fingerprints(json: &str) -> BTreeMap<Daemon, u64> {
     let mut marks: BTreeMap<Daemon, u64> = Daemon::ALL.into_iter().map(|d| (d, 0)).collect();
     for (key, value) in values(json) {

@@ -1,4 +1,4 @@
-//! Folders, the supervisor's own locks, and the epoch of the node table.
+//! Manages the folders of the node, the supervisor's locks, and the file with the epoch (version) of the node table.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Read, Seek};
@@ -12,7 +12,7 @@ use wk_node::EpochFile;
 use crate::engine::proc;
 use crate::limits::BIRTH_WAIT;
 
-/// Added when a supervisor with our node number has other data, so that it is probably another node.
+/// Hint for the case that a supervisor with the same node id uses another data folder, and so is probably another node.
 const OTHER_NODE: &str =
     ". It has another data folder: to run a second node on this machine, set another cluster.nodeId and other ports for it";
 
@@ -37,7 +37,7 @@ pub enum RuntimeError {
         path: PathBuf,
         /// Pid that the other supervisor wrote into the lock file.
         holder: String,
-        /// Advice for the operator if it is another node. Empty: it is not.
+        /// Advice for the operator if the other supervisor seems to run a different node. Otherwise empty.
         cure: &'static str,
     },
     /// The folder belongs to another user.
@@ -88,8 +88,8 @@ impl Runtime {
         Ok(Self { dir: dir.to_path_buf(), epoch: EpochFile::of(data), locks })
     }
 
-    /// Sets the sticky bit of an own base folder in which other users may write, as `/tmp` has it. They can still create folders there, but cannot
-    /// replace that of this node.
+    /// Sets the sticky bit on the base folder if we own it and other users may write to it. As in `/tmp`, they can still create folders
+    /// there, but cannot replace the folder of this node.
     fn guard(base: &Path, me: u32) -> Result<(), RuntimeError> {
         let meta = fs::metadata(base).map_err(io_error("look at", base))?;
         let mode = meta.mode() & 0o7777;
@@ -103,7 +103,7 @@ impl Runtime {
     /// Creates the folders of the sockets and instance locks.
     pub fn make_folders(dir: &Path) -> Result<(), RuntimeError> {
         let make = |path: &Path, mode| DirBuilder::new().recursive(true).mode(mode).create(path).map_err(io_error("create", path));
-        // Other users may have nodes in the base folder, so its mode is open, as that of /tmp. Everything below it is private.
+        // Other users may have nodes in the base folder, so everyone may write to it, as to /tmp. Everything below it is private.
         if let Some(base) = dir.parent() {
             make(base, 0o1777)?;
         }
@@ -119,7 +119,7 @@ impl Runtime {
         self.locks.each_ref().map(AsFd::as_fd)
     }
 
-    /// Removes the sockets of earlier generations, except those in `keep`. None of their processes may be alive.
+    /// Removes the sockets of earlier processes, except those in `keep`. These processes must have ended.
     pub fn clean(&self, keep: &[PathBuf]) -> Result<(), RuntimeError> {
         for folder in ["h", "s"] {
             let path = self.dir.join(folder);
@@ -191,7 +191,7 @@ fn take_lock(path: &Path) -> Result<File, RuntimeError> {
         }
         std::thread::park_timeout(Duration::from_millis(2));
     }
-    // Always one line of the same length, because truncating the file first delays a start by half a millisecond on ext4.
+    // Overwrite the old line with one of the same length, because truncating the file first delays a start by half a millisecond on ext4.
     let line = format!("pid {:<10}\n", std::process::id());
     file.write_all_at(line.as_bytes(), 0).map_err(io_error("write", path))?;
     Ok(file)

@@ -1,4 +1,5 @@
-//! Builds the parts of the supervisor and runs them: folders and locks → predecessor → sockets → control thread → engine.
+//! Builds the parts of the supervisor in this order, and runs them: folders and locks, takeover from an earlier supervisor, sockets,
+//! control thread, engine.
 
 use std::fs::{self, File};
 use std::io;
@@ -51,7 +52,7 @@ pub struct Options {
     /// Where the configuration comes from.
     #[command(flatten)]
     pub source: Source,
-    /// End a resident supervisor of this node first when all its daemons are down
+    /// Replace a supervisor that still runs this node, if all its daemons are stopped
     #[arg(long)]
     pub replace: bool,
     /// Descriptor that gets a copy of the output, then `exit CODE` when the start is over
@@ -66,7 +67,7 @@ pub enum ServiceError {
     Load(#[from] LoadError),
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
-    /// An own socket or another system resource failed.
+    /// One of the supervisor's sockets, or another system resource, failed.
     #[error("{what}")]
     Io {
         what: String,
@@ -136,7 +137,7 @@ pub fn run(options: Options, env: &Env) -> Result<Exit, ServiceError> {
     sys::seal_inherited().map_err(failed("close inherited descriptors on exec"))?;
     let mut passed = Passed::take(env).map_err(failed("descriptors passed by systemd"))?;
     let origin = Origin::here().map_err(failed("find our own binary"))?;
-    let before = reexec::take(env, &mut passed).map_err(failed("state of the binary before us"))?;
+    let before = reexec::take(env, &mut passed).map_err(failed("state of the previous binary"))?;
     // After an exec, the caller that waited for the first start is gone.
     let notify_fd = options.detach_notify_fd.filter(|_| before.is_none());
     let waiter = notify_fd.map(sys::inherited).transpose().map_err(failed("--detach-notify-fd"))?;
@@ -189,7 +190,7 @@ fn begin(options: &Options, env: &Env, before: Option<Left>, passed: &mut Passed
     let log = logs::own(&config).map_err(failed(config.own_log_path().display().to_string()))?;
     let predecessor = predecessor::find(&config, &runtime, passed, sockets.is_some())?;
     if !predecessor.ended.is_empty() {
-        console.line(&format!("ended what belongs to nobody: {}", predecessor.ended.join(", ")));
+        console.line(&format!("ended stray processes: {}", predecessor.ended.join(", ")));
     }
     let bind = |which: Socket| which.bind(&config).map_err(failed(which.path(&config).display().to_string()));
     let sockets = match sockets {
@@ -199,7 +200,7 @@ fn begin(options: &Options, env: &Env, before: Option<Left>, passed: &mut Passed
     Ok((config, (runtime, predecessor), sockets, log))
 }
 
-/// Opens the folders of a node that no other supervisor runs. With `replace`, an idle resident supervisor is ended first.
+/// Opens the folders of a node that no other supervisor runs. With `replace`, first ends a supervisor whose daemons are all stopped.
 fn open(config: &Config, replace: bool, console: &mut Console) -> Result<Runtime, ServiceError> {
     raise_nofile();
     let open = || Runtime::open(&config.runtime_dir, &config.data_dir, &config.logs_dir);
@@ -321,7 +322,7 @@ fn control_thread(
         let incoming = |which, listener| connections(which, listener, shared.config.clone(), shared.commands.clone());
         let mut first = shared.snapshot.clone();
         let control = async {
-            // Before its first turn, the engine does not know the daemons of an earlier supervisor, so their calls would be refused.
+            // Wait for the first snapshot. Until then the engine does not know the daemons of an earlier supervisor, so their calls would be refused.
             drop(first.changed().await);
             let incoming = incoming(Socket::Control, control).map_err(ServeError::Listener)?;
             let (routes, options) = (Routes::new(service), wk_rpc::ServeOptions::default());

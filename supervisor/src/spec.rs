@@ -22,9 +22,9 @@ pub struct DaemonSpec {
     pub binary: &'static str,
     /// Arguments of the program.
     pub args: Vec<&'static str>,
-    /// Daemons that live in the process of this one. They have link sockets and rows in the node table, but no process of their own.
+    /// Daemons that run inside the process of this one. They have their own sockets and rows in the node table, but no process of their own.
     pub hosts: Vec<Daemon>,
-    /// Whether it receives `Admit`, and `Quiesce` as the first step of a stop.
+    /// Whether it accepts clients. It then receives `Admit` after a start, and `Quiesce` as the first step of a stop.
     pub admits: bool,
     /// Longest time from SIGTERM to exit.
     pub term_deadline: Duration,
@@ -66,7 +66,7 @@ pub struct Spec {
 /// The requirements of the daemons are invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SpecError {
-    /// Daemons that require each other, as a whole cycle.
+    /// Daemons require each other. Contains the whole cycle.
     #[error("daemons require each other in a circle: {}", names(.0))]
     Cycle(Vec<Daemon>),
     /// A daemon requires one that is not part of the node.
@@ -79,7 +79,7 @@ fn names(path: &[Daemon]) -> String {
 }
 
 impl Spec {
-    /// Daemons that are not killed at a stop while they make progress, with the limit for it.
+    /// Daemons whose stop deadline is extended while they make progress, each with its maximum stop time.
     pub fn hard_stops(&self) -> BTreeMap<Daemon, Duration> {
         self.daemons.iter().filter_map(|(daemon, spec)| Some((*daemon, spec.hard_stop?))).collect()
     }
@@ -131,7 +131,7 @@ impl Spec {
         Self { daemons, stop_timeout: STOP_TIMEOUT, parallel: None }
     }
 
-    /// Puts all worker pools into the process of the user pool: fewer hops, but they crash together.
+    /// Runs all worker pools in the process of the user pool. Messages then cross fewer processes, but the pools crash together.
     #[must_use]
     pub fn pools_together(mut self) -> Self {
         let host = Daemon::Worker(Pool::User);
@@ -147,12 +147,12 @@ impl Spec {
         self
     }
 
-    /// The daemon in whose process this one lives: itself, or its host.
+    /// Returns the daemon whose process runs this one. Usually that is the daemon itself.
     pub fn host(&self, daemon: Daemon) -> Daemon {
         self.daemons.iter().find(|(_, spec)| spec.hosts.contains(&daemon)).map_or(daemon, |(host, _)| *host)
     }
 
-    /// A daemon and the daemons that live in its process.
+    /// A daemon and the daemons that run inside its process.
     pub fn housed(&self, daemon: Daemon) -> impl Iterator<Item = Daemon> + '_ {
         std::iter::once(daemon).chain(self.daemons.get(&daemon).into_iter().flat_map(|spec| spec.hosts.iter().copied()))
     }

@@ -1,11 +1,13 @@
-//! Decides what to do with the daemons, by comparing the desired state with the actual one. Pure core of the supervisor.
+//! Decides what to do with the daemons, by comparing the desired state with the actual one. This is the core of the supervisor, and it does no I/O.
 //!
-//! [`Table::step`] takes one fact or command and returns actions. It knows no clock, no process and no socket, so a test can drive it with
-//! any time. Commands only change the *desired* state, and each step compares it with the actual one. So no order of crash, stop, scale and
-//! restart needs a rule of its own.
+//! An *instance*, such as `worker.user@1`, is one numbered *slot* of a daemon. Each start of its process is a new *generation*.
 //!
-//! INVARIANT: at most one live process per instance. `Activate` is never sent before every requirement is Ready. A state that is not Ready
-//! has a reason. Facts of an older generation change nothing. [`Table::check`] asserts these after each step in debug builds.
+//! [`Table::step`] takes one fact or command and returns actions. It uses no clock, process or socket, so a test can simulate time.
+//! Commands only change the *desired* state, and each step compares it with the actual one. So crashes, stops, scales and restarts can
+//! happen in any order without special rules.
+//!
+//! INVARIANT: at most one live process per instance. `Activate` is never sent before all required daemons are Ready. A state that is not
+//! Ready has a reason. Facts of an older generation change nothing. [`Table::check`] asserts these after each step in debug builds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -64,7 +66,7 @@ pub use restore::{Desired, Leaving};
 pub use wk_ctl::quiesce::Report;
 pub use work::{Progress, Work};
 
-/// Something that happened to one generation.
+/// Something that happened to one process (generation) of a daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fact {
     /// Exec succeeded.
@@ -87,7 +89,7 @@ pub enum Fact {
     Serving(bool),
     /// Result of a liveness check.
     Alive(Probe),
-    /// Result of a probe.
+    /// Result of a probe, an immediate check of a process that may hang.
     Probed(Probe),
     /// The health connection is lost and did not come back.
     HealthLost,
@@ -101,11 +103,11 @@ pub enum Fact {
     Exchanged(Exchanged),
     /// Measured work of the process.
     Work(Work),
-    /// Condition outside this machine that the start waits for, as text. Empty: it no longer waits.
+    /// The starting daemon waits for something outside this machine, which the text names. Empty: it no longer waits.
     Waits(String),
     /// The process has ended, but processes that it had started were still alive and were killed.
     LeftBehind,
-    /// The process ended and was reaped; its group is dead.
+    /// The process ended and was reaped; no process of its group is left.
     Exited(Exit),
 }
 
@@ -121,7 +123,7 @@ pub enum Exchanged {
     },
     /// An exchange is not possible. A new process is needed, and clients have to connect again.
     Restart(String),
-    /// The new program failed, and the old one goes on.
+    /// The new program failed, and the old one keeps running.
     Failed(String),
 }
 
@@ -147,13 +149,13 @@ pub enum Action {
     Admit(InstanceName, u64),
     /// Exchange the program inside the process, which keeps the clients. Answer with [`Fact::Exchanged`].
     Exchange(InstanceName, u64),
-    /// Check at once whether it is alive. Answer with [`Fact::Probed`].
+    /// Check at once whether the process is alive. Answer with [`Fact::Probed`].
     Probe(InstanceName, u64),
     /// Measure the work of the process. Answer with [`Fact::Work`].
     Look(InstanceName, u64),
     /// Send the signal of this step.
     Signal(InstanceName, u64, EndStep),
-    /// Quiesce the node for operation `op`. The answers arrive through [`Table::quiesced`].
+    /// Quiesce the node for operation `op`: accept no new work, and finish the accepted work. The answers arrive through [`Table::quiesced`].
     Quiesce {
         op: u64,
         /// Time left.
@@ -178,9 +180,9 @@ pub enum Action {
     },
     /// Count a crash.
     Crashed(InstanceName, Cause),
-    /// Report that this crash made it a crash loop.
+    /// Report that the instance entered a crash loop with this crash.
     Looping(InstanceName, Cause),
-    /// End the node, because the policy of this instance demands it after a long crash loop.
+    /// Stop the node, because this instance has been in a crash loop for longer than its policy allows.
     Escalate(InstanceName),
     /// Record a measurement.
     Measured(InstanceName, Measure),
@@ -251,7 +253,7 @@ impl Table {
     /// Applies one of several facts that arrived together. The next [`Self::tick`] returns the actions for all of them.
     pub fn hear(&mut self, now: Time, name: InstanceName, generation: u64, fact: Fact) {
         if self.instances.get(&name).is_some_and(|i| i.generation == generation) {
-            // Report the change of state by the previous fact first, because this fact could hide it.
+            // First report the state that the previous fact caused, because this fact may change the state again.
             self.observe_one(now, name);
             self.fact(now, name, fact);
         }
@@ -259,8 +261,8 @@ impl Table {
 
     /// Returns the actions that are due at `now`.
     pub fn tick(&mut self, now: Time) -> Vec<Action> {
-        // The loop ends: each pass creates an action, or ends an operation or changes its phase, or is the last one. All of these are
-        // finite.
+        // This loop terminates. It only repeats after a pass that created an action, ended an operation or changed its phase, and each of
+        // these can only happen a finite number of times.
         loop {
             let before = self.out.len();
             self.looks(now);
@@ -332,10 +334,10 @@ impl Table {
         self.of(daemon).filter(move |i| i.name.slot < slots && !self.stopped.contains(&i.name))
     }
 
-    /// Begins to end a live generation, or moves on to a later step of its end. It never moves back, so a later cause does not restart a
-    /// drain.
+    /// Starts to terminate a process, or escalates to a later step, such as SIGKILL after SIGTERM. It never returns to an earlier step, so
+    /// a second call does not restart a drain.
     fn end(&mut self, now: Time, name: InstanceName, cause: Option<Cause>, step: EndStep) {
-        // An operator holds the instance, perhaps to debug it. A debugger makes every process look hung.
+        // An operator has put the instance on hold, perhaps to debug it. A debugger makes every process look hung.
         if cause.is_some() && self.held.contains(&name) {
             return;
         }
@@ -426,7 +428,7 @@ impl Table {
     }
 }
 
-/// Creates a slot. One that existed before continues its count of generations.
+/// Creates a slot. If the slot existed before, its generation numbers continue.
 fn empty_slot(gone: &mut BTreeMap<InstanceName, u64>, name: InstanceName) -> Instance {
     Instance { generation: gone.remove(&name).unwrap_or_default(), ..Instance::new(name) }
 }

@@ -62,7 +62,7 @@ async fn a_program_that_cannot_go_on_gives_way_to_the_one_before() -> anyhow::Re
     let gateway = node.instance("gateway@0").await?.pid;
     let mut load = Load::start(&node).await?;
     let run = async {
-        let back = "the program before went on";
+        let back = "the old program keeps running";
         // For the last fault, another thread has to end the new program.
         for (switch, why) in [("trial:error", "was tried"), ("begin:error", back), ("unpack:panic", back), ("go-on:hang", back)] {
             std::fs::write(&fault, switch)?;

@@ -18,12 +18,12 @@ use wk_supervisor::takeover::reap::{self, Reaped};
 use wk_types::Exit;
 
 const EXIT_CODES: &str = "Exit codes:
-  0    clean stop; check: nothing would keep the node from running
+  0    clean stop; check: no errors were found
   64   wrong command line
   70   internal error, or processes that could not be killed
-  75   another supervisor has this node
+  75   another supervisor runs this node
   77   not permitted
-  78   configuration refused; check: something would keep the node from running
+  78   configuration refused; check: errors were found
   100  the first start failed and was rolled back
   101  a crash loop lasted for supervisor.daemons.<name>.escalateAfter";
 
@@ -39,31 +39,31 @@ struct Cli {
 enum Command {
     /// Starts the node and stays in the foreground
     Run(Options),
-    /// Looks for everything that would keep the node from running, all at once, each with the next step; starts and makes nothing
+    /// Lists all problems that would keep the node from running, each with a fix; starts and creates nothing
     ///
-    /// A configuration that the installed unit names is judged as that unit runs it: with its user, limits, sandbox and delegation. Prints which
-    /// daemon requires which first.
+    /// If the installed systemd unit uses this configuration, the check uses the user, limits, sandbox and cgroup delegation of that unit.
+    /// The output begins with the dependencies between the daemons.
     Check {
         #[command(flatten)]
         source: Source,
-        /// Unknown keys are errors
+        /// Treat unknown configuration keys as errors
         #[arg(long)]
         strict: bool,
     },
-    /// Prints which daemon requires which
+    /// Prints the dependencies between the daemons
     Graph {
         #[command(flatten)]
         source: Source,
-        /// Form
+        /// Output format
         #[arg(long, value_enum, default_value = "tree")]
         format: GraphFormat,
     },
-    /// Prints what a start would do, and when by the experience of the last ones
+    /// Prints the steps of a start, with times estimated from earlier starts
     Plan {
         #[command(flatten)]
         source: Source,
     },
-    /// Prints the folders that the node writes, one a line
+    /// Prints the folders that the node writes, one per line
     #[command(hide = true)]
     Folders {
         #[command(flatten)]
@@ -80,20 +80,20 @@ enum Command {
         #[arg(value_enum)]
         shell: clap_complete::Shell,
     },
-    /// Writes drop-ins of the units that follow from the configuration, for systemd.generator(7)
+    /// Generates systemd drop-ins from the configuration; see systemd.generator(7)
     #[command(hide = true)]
     Generator {
-        /// Folders of the three priorities; the first is used
+        /// Output folders that systemd passes; only the first is used
         #[arg(required = true)]
         dirs: Vec<PathBuf>,
     },
-    /// Reads the state of a running supervisor on standard input, and the configuration: exit code 0 when this binary could go on with them
+    /// Checks that this binary can use the configuration, and the supervisor state on standard input; exit code 0 if it can
     #[command(hide = true)]
     ReexecTrial {
         #[command(flatten)]
         source: Source,
     },
-    /// Ends the daemons that a supervisor left; for ExecStopPost= of a systemd unit, whose variables say whether to
+    /// Stops the daemons that a supervisor left running. As ExecStopPost= of a systemd unit, it leaves them if the unit will restart
     Reap {
         #[command(flatten)]
         source: Source,

@@ -9,10 +9,10 @@ use super::run_as::RunAs;
 use crate::config::{Config, may_open};
 use crate::engine::cgroup::{Cgroups, Choice, words};
 
-/// Mount points of control groups version 2. Source: the systemd file hierarchy; in a mixed hierarchy it is below `unified`.
+/// Mount points of control groups version 2. A system that also has version 1 uses `unified`. Source: the systemd file hierarchy.
 const MOUNTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 
-/// Reports a limit of open files that is higher than the user of the node may have. The daemon would not start.
+/// Reports a configured limit of open files that exceeds the hard limit of the node's user. The daemon would not start.
 pub(super) fn files(config: &Config, run_as: &RunAs) -> Option<Finding> {
     let refused = config.refused_files(|files| match run_as.files_max() {
         Some(most) if run_as.judge.uid != 0 => files <= most,
@@ -33,7 +33,7 @@ pub(super) fn look(config: &Config, run_as: &RunAs) -> Vec<Finding> {
             warning(
                 "cgroup",
                 format!("process groups and orphans instead, no limits per daemon ({why})"),
-                "Delegate=yes in the unit, or supervisor.cgroup = a folder that is ours",
+                "Delegate=yes in the unit, or supervisor.cgroup = a writable cgroup folder",
             ),
             Vec::new(),
         ),
@@ -60,7 +60,7 @@ fn missing(limits: &DaemonPolicy, controllers: &[String]) -> impl Iterator<Item 
 
 /// Controllers that the unit delegates and the machine has.
 fn of_unit(run_as: &RunAs) -> Result<(String, Vec<String>), String> {
-    let delegated = run_as.delegated().ok_or("the unit says no Delegate=")?;
+    let delegated = run_as.delegated().ok_or("the unit has no Delegate=")?;
     let root = MOUNTS.map(Path::new).into_iter().find(|dir| dir.join("cgroup.controllers").exists());
     let here = words(&root.ok_or("no control groups of version 2 on this machine")?.join("cgroup.controllers"));
     let both: Vec<String> = delegated.into_iter().filter(|c| here.contains(c)).collect();

@@ -27,7 +27,7 @@ pub(super) fn look(config: &Config, run_as: &RunAs) -> Vec<Finding> {
         Err(err) => return vec![error(ABOUT, err.to_string(), err.cure())],
     };
     let mut found = vec![match pair.notice(wk_rpc::clock::unix_s()) {
-        None => fine(ABOUT, format!("in order until {}", pair.last_day())),
+        None => fine(ABOUT, format!("valid until {}", pair.last_day())),
         Some(notice) if notice.serves => warning(ABOUT, notice.text, notice.next),
         Some(notice) => error(ABOUT, notice.text, notice.next),
     }];
@@ -43,7 +43,7 @@ fn closed(file: &Path, run_as: &RunAs) -> Option<Finding> {
         return Some(error(ABOUT, format!("{shown} is hidden by ProtectHome= of the unit"), "put it into /etc/wukongim"));
     }
     let closed = file.exists() && !run_as.judge.may(file, Want::Read);
-    let next = "have each renewal copy it for that user (docs/tls.md)";
+    let next = "copy it for that user after each renewal (docs/tls.md)";
     closed.then(|| error(ABOUT, format!("{shown} cannot be read by {name}"), next))
 }
 
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
     use crate::config::Source;
 
-    /// Findings for these files, with additional configuration.
+    /// Runs the check on this certificate chain and key. `extra` is added to the configuration.
     fn found(chain: &str, key: &str, extra: &str) -> Vec<Finding> {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().display();

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-/// Bytes to read: the headers of a program and the name of its loader. Unit: bytes.
+/// Number of bytes to read, enough for the headers of a program and the name of its loader.
 const HEAD: u64 = 4096;
 const PT_INTERP: usize = 3;
 

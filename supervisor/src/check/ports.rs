@@ -36,7 +36,7 @@ pub(super) fn look(config: &Config, run_as: &RunAs) -> Vec<Finding> {
     let backlog = fs::read_to_string("/proc/sys/net/core/somaxconn").ok().and_then(|t| t.trim().parse::<i32>().ok()).unwrap_or(0);
     if backlog < LISTEN_BACKLOG {
         let next = format!("sysctl -w net.core.somaxconn={LISTEN_BACKLOG}");
-        let text = format!("net.core.somaxconn is {backlog}: that many connections wait while a daemon is exchanged, not {LISTEN_BACKLOG}");
+        let text = format!("net.core.somaxconn is {backlog}: only that many connections can queue during a restart, not {LISTEN_BACKLOG}");
         found.push(warning("ports", text, next));
     }
     found
@@ -93,7 +93,7 @@ fn taken(head: &str, wanted: &PublicAddr, holders: &[Holder], own: Option<u32>) 
     if let Some(holder) = daemon {
         let unit = holder.unit.as_deref().unwrap_or_default();
         let text = format!("{head} is in use (held by pid {}, {} of the native set)", holder.pid, unit);
-        return error("ports", text, format!("systemctl stop {TARGET}; a start of wukongim.service does it too"));
+        return error("ports", text, format!("systemctl stop {TARGET}; starting wukongim.service also stops it"));
     }
     let names: Vec<String> = holders.iter().map(Holder::text).collect();
     let held = if names.is_empty() { "by a process that only root can see".to_owned() } else { format!("by {}", names.join(" and ")) };
@@ -119,15 +119,15 @@ impl Holder {
     }
 }
 
-/// Last part of a process's control group path that is a service.
+/// Finds the systemd service of a process: the last part of its control group path that ends in `.service`.
 fn unit_of(cgroup: &str) -> Option<String> {
-    // In a mixed hierarchy, only the lines of systemd are useful.
+    // With both cgroup versions mounted, only the hierarchies that systemd manages name the unit.
     let paths = cgroup.lines().filter(|l| l.starts_with("0::") || l.contains(":name=systemd:"));
     paths.flat_map(|path| path.rsplit('/')).find(|part| part.ends_with(".service")).map(str::to_owned)
 }
 
 /// Process that holds the lock of this node. It is looked up in `/proc`, because taking the lock for a moment could make a supervisor fail
-/// that starts just then.
+/// if it starts at the same time.
 pub(super) fn supervisor(dir: &Path) -> Option<u32> {
     let meta = fs::metadata(dir.join("lock")).ok()?;
     let file = (rustix::fs::major(meta.st_dev()), rustix::fs::minor(meta.st_dev()), meta.st_ino());

@@ -1,4 +1,4 @@
-//! Reads the configuration. If it is refused, the valid rest is used, so that the other checks can still run.
+//! Reads the configuration. If some keys are invalid, the others are used, so that the other checks can still run.
 
 use std::path::Path;
 
@@ -9,8 +9,8 @@ use super::run_as::{RunAs, Want};
 use crate::config::{Config, LoadError, Source};
 use crate::failure::chain;
 
-/// Configuration, and whether a node would run with it. If it is refused, it is read again without the refused keys. A file without any
-/// keys, because it is missing or not YAML, gives no configuration.
+/// Returns the findings, the configuration, and whether a node would run with it. An invalid configuration is read again without the
+/// invalid keys. If the file is missing or is not YAML, no configuration is returned.
 pub(super) fn configuration(source: &Source, env: &Env, run_as: &RunAs) -> (Vec<Finding>, Option<(Config, bool)>) {
     let made = run_as.made();
     let usable = |base: &Path| made.iter().any(|dir| base.starts_with(dir)) || run_as.judge.may(nearest(base), Want::Fill);
@@ -64,7 +64,7 @@ fn without_ports_of(mut config: Config, refused: &[String]) -> Config {
     config
 }
 
-/// Every problem of the file is a finding of its own.
+/// Creates one finding for each problem in the file.
 fn findings(err: &LoadError) -> Vec<Finding> {
     match err {
         LoadError::Config(all) => {

@@ -90,8 +90,8 @@ pub(super) struct RunAs {
 }
 
 impl RunAs {
-    /// Uses the unit if it names this configuration, otherwise the caller. If the user of the unit does not exist, the caller is used too,
-    /// and the reason is returned.
+    /// Chooses the unit's user if the unit runs this configuration, and otherwise the caller. If the unit's user does not exist, chooses
+    /// the caller and also returns an error text.
     pub(super) fn of(source: &Source, unit: Option<&Unit>) -> (Self, Option<String>) {
         let same = |unit: &&Unit| {
             let (own, given) = (unit.config(), source.file.as_deref());
@@ -183,7 +183,7 @@ impl RunAs {
         if soft == "infinity" { Some(u64::MAX) } else { digits.parse::<u64>().ok().map(|n| n.saturating_mul(1 << shift)) }
     }
 
-    /// Controllers that the unit delegates. Empty: only the control of processes. `None`: it delegates nothing.
+    /// Controllers that the unit delegates. `None`: it delegates nothing.
     pub(super) fn delegated(&self) -> Option<Vec<String>> {
         let words = self.unit.as_ref()?.list("Delegate");
         match words.as_slice() {

@@ -7,7 +7,7 @@ use wk_ctl::installed::Unit;
 /// `DefaultTimeoutStopSec=` of systemd, if nothing else is set.
 const DEFAULT: Duration = Duration::from_secs(90);
 
-/// File that sets `TimeoutStopSec=` for a unit, and its value. `None`: systemd waits for ever.
+/// Returns the file that sets `TimeoutStopSec=` for a unit, and the timeout. A timeout of `None` means that systemd waits forever.
 pub(super) fn stop_timeout(unit: Option<&Unit>) -> (String, Option<Duration>) {
     let set = unit.and_then(|unit| {
         let valid = |(file, value): (&std::path::Path, &str)| Some((file.display().to_string(), limit(value)?));
@@ -50,7 +50,7 @@ mod tests {
         write(&usr, "wukongim.service.d/20-b.conf", "TimeoutStopSec = 1min 30s");
         assert_eq!(read().1, s(90));
         write(&usr, "service.d/99.conf", "TimeoutStopSec=5");
-        assert_eq!(read().1, s(90), "its own are stronger than those for all services");
+        assert_eq!(read().1, s(90), "its own drop-ins override those for all services");
         let first = write(&etc, "wukongim.service.d/10-a.conf", "TimeoutStopSec=40");
         assert_eq!(read().1, s(90), "sorted by name, whatever the folder");
         write(&etc, "wukongim.service.d/20-b.conf", "RestartSec=1");

@@ -13,8 +13,7 @@ use crate::engine::sys;
 
 /// First kernel with all io_uring features that the gateway needs. Source: `daemons/gateway/README.md`.
 const COMPLETE: (u32, u32) = (6, 0);
-/// From this kernel on, the rings count as locked memory of their user, unless it may lock any amount (root). Source: Linux,
-/// `io_uring/memmap.c`.
+/// From this kernel on, rings count against the locked memory limit of their user, except for root. Source: Linux, `io_uring/memmap.c`.
 const CHARGED: (u32, u32) = (6, 14);
 /// `DefaultLimitMEMLOCK=` of systemd. Unit: bytes. Source: systemd-system.conf(5).
 const LOCKED_DEFAULT: u64 = 8 << 20;
@@ -121,7 +120,7 @@ mod tests {
         judge(wanted, 1, kernel, &run_as::tests::run_as(unit)).swap_remove(0)
     }
 
-    /// The user of the unit counts, not the caller. Root may do things that this user may not.
+    /// The check is for the user of the unit, not for the caller. Root may do things that this user may not.
     #[test]
     fn the_value_of_the_kernel_is_judged_for_the_user_of_the_node() {
         let unit = "LimitMEMLOCK=infinity\n";
@@ -142,7 +141,7 @@ mod tests {
         }
     }
 
-    /// Row 79 on a large machine: rings are available, but not enough memory can be locked.
+    /// Row 79 of `docs/faults.md` on a large machine: rings are available, but not enough memory can be locked.
     #[test]
     fn locked_memory_is_compared_with_the_rings() {
         let found = |wanted, rings, kernel, unit: &str| judge(wanted, rings, kernel, &run_as::tests::run_as(unit)).into_iter().nth(1);

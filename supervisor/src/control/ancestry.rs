@@ -1,15 +1,15 @@
-//! Finds the parents of a process, to recognise what the daemons have started.
+//! Finds the parents of a process, to recognise processes that a daemon has started.
 
 use crate::engine::proc;
 
 /// Maximum number of parents. A process with more may have created them to hide where it comes from.
 const PARENTS_MAX: usize = 64;
 
-/// Pids of a peer, its parent, and so on. Empty: no daemon can have started it. If its parents cannot be determined, the list ends with our
-/// own pid, so that the peer counts as a process of the node.
+/// Returns the pids of a peer, its parent, and so on. The list is empty if no daemon can have started the peer. If its parents cannot be
+/// determined, the list ends with our own pid, so that the peer counts as a process of the node.
 pub(super) fn ancestry(pid: u32, uid: u32) -> Vec<u32> {
     let us = std::process::id();
-    // 0: the peer is in another container. Daemons are never there, and never have another user or our session.
+    // Pid 0 means that the peer is in another container. A daemon never runs in another container, as another user, or in our session.
     if pid == 0 || uid != rustix::process::geteuid().as_raw() || session(pid).is_some_and(|theirs| session(us) == Some(theirs)) {
         return Vec::new();
     }
@@ -27,8 +27,8 @@ pub(super) fn ancestry(pid: u32, uid: u32) -> Vec<u32> {
             }
             // The peer itself has ended. Another process may still use its connection.
             (None, None) => break,
-            // The parent may have ended. Then its child has a new parent, with which the search goes on. If not, the parent is hidden from
-            // us, so it is no daemon.
+            // The parent may have ended. Then its child has a new parent, with which the search goes on. Otherwise the parent is hidden
+            // from us, so it is not a daemon.
             (None, Some(child)) => match parent(*child) {
                 Some(other) if other != next => next = other,
                 _ => return line,

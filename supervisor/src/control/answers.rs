@@ -23,8 +23,8 @@ pub(super) fn millis(d: Duration) -> u64 {
     u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Marks a ready daemon as degraded if one of its components does not work, and returns true then. Daemons that require it are not
-/// affected. A working component may also have a message, which is shown.
+/// Marks a ready daemon as degraded if one of its components does not work, and returns whether it did. Daemons that require it are not
+/// affected. If a working component has a warning, the warning is shown and the daemon stays ready.
 pub(super) fn add_trouble(instance: &mut pb::InstanceStatus) -> bool {
     let said = instance.components.iter().filter(|c| !c.why.is_empty()).min_by_key(|c| c.serving);
     let Some(part) = said.filter(|_| instance.state() == node::State::Ready) else { return false };
@@ -37,7 +37,7 @@ pub(super) fn add_trouble(instance: &mut pb::InstanceStatus) -> bool {
 }
 
 impl Shared {
-    /// Whole status. CPU and memory of the processes are measured now, or were a moment ago.
+    /// Builds the status of the node. CPU and memory values are measured now, or taken from a recent measurement.
     pub(super) fn status(&self, snapshot: &Snapshot, names: &[String]) -> pb::Snapshot {
         let wanted = |v: &&InstanceView| names.is_empty() || names.iter().any(|n| names::means(n, &v.name.to_string()));
         let age = snapshot.taken.elapsed();
@@ -125,8 +125,8 @@ pub(crate) fn graph(spec: &Spec, instances: &[InstanceView]) -> pb::GraphReply {
 /// Times of the last start and of the recorded full starts, latest first.
 pub(super) fn starts(snapshot: &Snapshot) -> Vec<pb::Timing> {
     let mut starts: Vec<pb::Timing> = snapshot.starts.iter().map(Timing::to_proto).collect();
-    // A start of single daemons is not recorded. If the last start was one, add it. Before the first start of this supervisor there is no
-    // last start, only records of earlier supervisors.
+    // Only starts of the whole node are recorded, so add the last start if it was a partial one. There is no last start until this
+    // supervisor has completed one.
     if let Some(last) = snapshot.node.timing.as_ref().filter(|last| starts.first() != Some(last)) {
         starts.insert(0, last.clone());
     }
@@ -197,9 +197,9 @@ mod tests {
             ..Snapshot::empty()
         };
         let shown = |last, kept: &[u64]| starts(&snapshot(last, kept)).iter().map(|t| t.total_us / 1000).collect::<Vec<_>>();
-        assert_eq!(shown(Some(9), &[9, 8, 7]), [9, 8, 7], "the last one was full");
-        assert_eq!(shown(Some(2), &[9, 8, 7]), [2, 9, 8, 7], "it was not");
-        assert_eq!(shown(None, &[9, 8]), [9, 8], "none of this supervisor is over yet");
+        assert_eq!(shown(Some(9), &[9, 8, 7]), [9, 8, 7], "the last start was of the whole node");
+        assert_eq!(shown(Some(2), &[9, 8, 7]), [2, 9, 8, 7], "it was a partial start");
+        assert_eq!(shown(None, &[9, 8]), [9, 8], "no start has completed yet");
         assert_eq!(shown(Some(2), &[]), [2]);
     }
 }

@@ -1,4 +1,4 @@
-//! Service of `node.sock`, which gives the node table to the daemons.
+//! Service of `node.sock`. It sends the daemons the node table, which lists the processes of the node and their sockets.
 
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::WatchStream;
@@ -17,7 +17,7 @@ impl NodeTable for NodeService {
 
     async fn watch(&self, request: Rq<node::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         tracing::debug!(instance = request.get_ref().instance, "node table watched");
-        // Skip the empty table (epoch 0) from before the first turn of the engine. No daemon may act on it.
+        // Skip the empty table (epoch 0) that exists before the engine has first run. No daemon may act on it.
         let stream = WatchStream::new(self.0.nodes.clone()).filter(|t| t.epoch > 0).map(|t| Ok((*t).clone()));
         Ok(Response::new(Box::pin(stream)))
     }

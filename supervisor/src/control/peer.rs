@@ -61,7 +61,7 @@ impl AsyncWrite for Conn {
     }
 }
 
-/// All connections. A peer without credentials is disconnected at once. One without a role gets an error at its first call.
+/// Identifies the peer of each connection. A peer without credentials is disconnected at once. A peer without a role gets an error at its first call.
 pub fn accepted(incoming: impl Stream<Item = UnixStream>) -> impl Stream<Item = io::Result<Conn>> {
     incoming.filter_map(|stream| async move {
         match identify(&stream) {
@@ -95,7 +95,7 @@ pub struct Guard<S> {
     inner: S,
     policy: Arc<Policy>,
     events: Hub,
-    /// Tells which process is the api daemon, and whether its pages may kill workers.
+    /// Used to look up the pid of the api daemon, and whether its manager pages may kill workers.
     snapshot: watch::Receiver<Arc<Snapshot>>,
 }
 
@@ -104,8 +104,8 @@ impl<S> Guard<S> {
         Self { inner, policy, events, snapshot }
     }
 
-    /// Recognizes the api daemon, which calls for an operator and names that operator in a header. From any other process this header is
-    /// ignored.
+    /// Recognizes the api daemon, which calls on behalf of an operator and names that operator in a header. From any other process this
+    /// header is ignored.
     fn know_api(&self, request: &mut http::Request<Body>) {
         let Some(peer) = request.extensions().get::<Arc<Peer>>().cloned() else { return };
         let is_api = |one: &InstanceView| one.name.daemon == Daemon::Api && one.pid != 0 && i64::from(one.pid) == i64::from(peer.pid);
@@ -115,8 +115,8 @@ impl<S> Guard<S> {
         }
     }
 
-    /// Whether the peer is a process of the node. These run as the node's user, but must not have its permissions: one may have been
-    /// taken over by an attacker.
+    /// Whether the peer is a process of the node. Such processes run as the node's user, but must not get that user's permissions, because
+    /// an attacker may control one of them.
     fn is_of_node(&self, peer: &Peer) -> bool {
         let daemons: Vec<u32> = self.snapshot.borrow().instances.iter().map(|one| one.pid).filter(|pid| *pid != 0).collect();
         is_of_node(peer, &daemons, std::process::id())

@@ -48,14 +48,14 @@ impl Shared {
     }
 }
 
-/// Features that the data uses. `None`: the daemon is of an earlier release, which does not report them.
+/// Feature level that the data uses. `None`: the daemon is of an earlier release, which does not report it.
 async fn in_use(link: PathBuf) -> Option<u32> {
     let mut cluster = NodesClient::new(wk_rpc::dial_lazy(link));
     let reply = timeout(CALL_TIMEOUT, cluster.list(NodesRequest {})).await.ok()?.ok()?;
     Some(reply.into_inner().features)
 }
 
-/// Features that a program supports. `None`: it does not run.
+/// Highest feature level that a program supports. `None`: the program cannot be run.
 async fn known(program: &Path) -> Option<u32> {
     match said(program, "--features").await {
         Some(text) => text.trim().parse().ok(),

@@ -8,7 +8,7 @@ use std::fmt;
 pub enum Role {
     /// May do nothing.
     Nobody,
-    /// May only look.
+    /// Has read-only access.
     Viewer,
     /// May start, stop, restart, scale and roll.
     Operator,
@@ -35,7 +35,7 @@ pub struct Peer {
     pub comm: String,
     /// The process, its parent and so on, when it connected. Empty: no daemon can have started it.
     pub ancestry: Vec<u32>,
-    /// Set for the api daemon: name of the operator for whom it calls. Empty: it calls for itself.
+    /// Set for the api daemon: name of the operator on whose behalf it calls. Empty: the call is its own.
     pub operator: Option<String>,
 }
 
@@ -77,7 +77,7 @@ impl Policy {
             None => "only root and the user of the node have it".to_owned(),
             Some(first) => {
                 let list = groups.join(" or ");
-                format!("root and members of {list} have it; `usermod -aG {first} NAME`, and a new login, makes one")
+                format!("root and members of {list} have it; `usermod -aG {first} NAME` adds a member, who must log in again")
             }
         }
     }
@@ -88,7 +88,7 @@ impl Policy {
     }
 }
 
-/// Lowest role that may call a method. Methods that are not in the table are for admins, so a new method is closed until it is listed.
+/// Lowest role that may call a method. Methods that are not in the table are for admins, so a new method is restricted until it is listed.
 const RIGHTS: [(&str, Role); 22] = [
     ("Hello", Role::Viewer),
     ("Status", Role::Viewer),
@@ -114,8 +114,8 @@ const RIGHTS: [(&str, Role); 22] = [
     ("LogLevel", Role::Operator),
 ];
 
-/// Methods that operators may call through the pages of the api, in addition to queries. They cannot stop the node, because they could not
-/// start it again there.
+/// Methods that operators may call from the manager pages, in addition to queries. `Stop` is missing, because the pages could not start the
+/// node again.
 const OF_PAGES: [&str; 9] = ["Start", "Restart", "Scale", "Roll", "CancelOp", "Hold", "Reset", "Reload", "LogLevel"];
 
 /// Whether a peer is a daemon of the node, or was started by one. `daemons`: their pids. `supervisor`: the parent of their orphans.
@@ -123,7 +123,7 @@ pub fn is_of_node(peer: &Peer, daemons: &[u32], supervisor: u32) -> bool {
     peer.ancestry.iter().any(|pid| *pid == supervisor || daemons.contains(pid))
 }
 
-/// Whether the api daemon may call `path` for its pages. `kill`: pages may kill workers.
+/// Whether the api daemon may call `path` for its manager pages. `kill`: pages may kill workers.
 #[must_use]
 pub fn is_for_pages(path: &str, kill: bool) -> bool {
     let method = path.rsplit('/').next().unwrap_or_default();

@@ -48,7 +48,7 @@ fn without_secrets(value: &str) -> String {
     value.split(' ').map(part).collect::<Vec<_>>().join(" ")
 }
 
-/// Log filter for a level. It keeps other libraries quiet at any level.
+/// Log filter for a level. It suppresses the verbose output of third-party libraries.
 fn filter(level: &str) -> Option<String> {
     match level {
         "trace" | "debug" => Some(format!("{level},h2=info,hyper=info,hyper_util=info,tower=info,tonic=info,openraft=error")),

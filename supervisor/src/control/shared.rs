@@ -39,7 +39,7 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// Sends work to the engine, which does it within one turn.
+    /// Sends work to the engine, which runs it in its event loop.
     pub(super) fn order(&self, act: impl FnOnce(&mut Engine) + Send + 'static) -> Result<(), Status> {
         self.commands.try_send(Box::new(act)).map_err(|_| Status::resource_exhausted("too many commands are waiting"))
     }

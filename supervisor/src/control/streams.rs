@@ -108,7 +108,7 @@ impl Tail {
     }
 }
 
-/// Sends the last lines of each log and, with `goes_on`, new ones. `files`: instance names with their log files.
+/// Sends the last lines of each log. With `goes_on`, keeps sending new lines. `files`: instance names with their log files.
 pub(super) async fn follow(files: Vec<(String, PathBuf)>, lines: usize, goes_on: bool, out: Out<pb::LogLine>) -> Option<()> {
     let mut tails: BTreeMap<String, Tail> = BTreeMap::new();
     for (instance, path) in files.into_iter().take(LOG_STREAM_MAX) {
@@ -156,7 +156,7 @@ mod tests {
         std::fs::rename(&path, dir.path().join("a.log.1")).unwrap();
         old.write_all(b"late\n").unwrap();
         append("three\n");
-        assert_eq!([tail.more(), tail.more()], [["late"], ["three"]], "its writer took a moment to change");
+        assert_eq!([tail.more(), tail.more()], [["late"], ["three"]], "the writer switched files late");
         std::fs::write(&path, "4\n").unwrap();
         assert_eq!(tail.more(), ["4"], "emptied");
         assert!(tail.more().is_empty());

@@ -1,4 +1,4 @@
-//! Carries out the actions of the table: processes, calls, texts.
+//! Carries out the actions that the table returns: starts and signals processes, calls daemons, and reports progress.
 
 use std::collections::VecDeque;
 
@@ -45,7 +45,7 @@ impl Engine {
             Action::Quiesce { op, deadline } => self.children.quiesce(op, deadline),
             Action::OpText { op, instance, text } => self.op_text(op, instance, text),
             Action::OpEnd(op, end) => {
-                // Publish first, so that a caller that asks for the status after the end sees it.
+                // Publish the status first, so that it is up to date when the caller learns that the operation has ended.
                 self.publish();
                 self.op_end(op, *end);
             }

@@ -1,5 +1,5 @@
 //! Runs work that may wait for a disk, without blocking the engine or its callers. It does not use tokio's `spawn_blocking`, which panics
-//! when the kernel gives no more threads, and a panic would end the supervisor.
+//! when no more threads can be created, and a panic would end the supervisor.
 
 use std::future::pending;
 use std::sync::mpsc::sync_channel;
@@ -16,7 +16,7 @@ pub(crate) async fn blocking<T: Send + 'static, W: FnOnce() -> T + Send + 'stati
     let place = THREADS.acquire().await;
     let ((give, given), (tell, told)) = (sync_channel::<W>(1), oneshot::channel());
     let run = move || {
-        // Held until the work is done, even if its caller is gone.
+        // Hold the permit until the work is done, even if its caller is gone.
         let _place = place;
         if let Ok(work) = given.recv() {
             // An error means that the caller is gone.
@@ -24,10 +24,10 @@ pub(crate) async fn blocking<T: Send + 'static, W: FnOnce() -> T + Send + 'stati
         }
     };
     if let Err(err) = Builder::new().name("aside".into()).spawn(run) {
-        tracing::warn!(%err, "no thread, others wait for this");
+        tracing::warn!(%err, "no thread could be started, running the work on this one");
         return work();
     }
-    // The thread waits for the work, and the queue has room.
+    // This cannot fail or block: the thread waits for the work, and the queue has room.
     give.send(work).unwrap_or_default();
     match told.await {
         Ok(done) => done,

@@ -15,8 +15,8 @@ use crate::engine::FactSender;
 use crate::limits::{CALL_TIMEOUT, EXCHANGE_TIMEOUT, HEALTH_RETRY};
 use crate::table::{Exchanged, Fact};
 
-/// Tells the daemon that its requirements are Ready, and retries until it answers. Then reports each change of the external condition
-/// that its start waits for. The owner drops this task when the process ends.
+/// Tells the daemon that the daemons it requires are Ready, and retries until it answers. Then keeps reporting what its start waits for
+/// outside this machine. The owner drops this task when the process ends.
 pub(crate) async fn activate(channel: Channel, facts: FactSender) {
     // The first answer may take as long as the daemon needs to start. The start timeout limits that.
     let means = activated(channel.clone()).await;
@@ -27,7 +27,7 @@ pub(crate) async fn activate(channel: Channel, facts: FactSender) {
             Ok(reply) => reply.into_inner().why,
             // UNTIL 0.4: a daemon of an earlier release does not know this call.
             Err(status) if status.code() == Code::Unimplemented => return,
-            // Retry. A daemon that does not answer is subject to its start deadline.
+            // Retry. While the daemon does not answer, its start deadline applies.
             Err(_) => {
                 sleep(HEALTH_RETRY).await;
                 String::new()
@@ -49,7 +49,7 @@ pub(crate) async fn exchange(channel: Channel, request: ReexecRequest, reads: u6
             ReexecReply { why, restart: true } => Exchanged::Restart(why),
             ReexecReply { why, restart: false } => Exchanged::Failed(why),
         },
-        Ok(Err(status)) if status.code() == Code::Unimplemented => Exchanged::Restart("it does not know how".into()),
+        Ok(Err(status)) if status.code() == Code::Unimplemented => Exchanged::Restart("it does not support an exchange".into()),
         // The connection ends when the program is replaced, so the result comes with the next activation.
         Ok(Err(_)) => match timeout(EXCHANGE_TIMEOUT, activated(channel)).await {
             Ok(reply) => {
@@ -58,7 +58,7 @@ pub(crate) async fn exchange(channel: Channel, request: ReexecRequest, reads: u6
                 if exchange == number {
                     Exchanged::Done { text, reads }
                 } else {
-                    Exchanged::Failed(format!("the program before went on: {text}"))
+                    Exchanged::Failed(format!("the old program keeps running: {text}"))
                 }
             }
             Err(_) => Exchanged::Restart("it does not answer after the exchange".into()),
@@ -93,7 +93,7 @@ pub(crate) async fn admit(channel: Channel) {
     }
 }
 
-/// Makes the daemon read its certificate again at once. Otherwise it does so a little later.
+/// Makes the daemon read its certificate again at once. Without this call, the daemon would notice a new certificate a little later.
 pub(crate) async fn reread(channel: Channel) {
     if !matches!(timeout(CALL_TIMEOUT, AdminClient::new(channel).reread(RereadRequest {})).await, Ok(Ok(_))) {
         tracing::info!("a daemon does not read its certificate at once");

@@ -1,8 +1,8 @@
-//! Control groups (v2), one leaf for each instance. A leaf lists all processes of the instance, kills them with one write, and limits
-//! memory, processes and CPU.
+//! Control groups (v2). Each instance has its own group, called its *leaf*. A leaf lists all processes of the instance, kills them with one
+//! write, and limits memory, processes and CPU.
 //!
-//! Used where a part of the tree is delegated to the supervisor, by systemd (`Delegate=`) or by name (`supervisor.cgroup`). Elsewhere the
-//! process group and the list of orphans replace it ([`crate::engine::process`]), and the status says so.
+//! They are used if systemd delegates a subtree to the supervisor (`Delegate=`), or if `supervisor.cgroup` names one. Otherwise the
+//! supervisor tracks process groups and orphans ([`crate::engine::process`]), and the status says so.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -66,7 +66,7 @@ impl Cgroups {
     /// Opens the part of the tree that the supervisor may use.
     ///
     /// # Errors
-    /// The reason why there is none, as text. Then processes are tracked by other means.
+    /// The reason why no control groups can be used, as text. Then processes are tracked by other means.
     pub fn open(choice: &Choice) -> Result<Self, String> {
         let base = choice.base()?;
         let said = |step: &'static str| {
@@ -86,7 +86,7 @@ impl Cgroups {
         for name in CONTROLLERS.iter().filter(|c| vacated.is_ok() && offered.iter().any(|o| o == *c)) {
             match fs::write(base.join("cgroup.subtree_control"), format!("+{name}")) {
                 Ok(()) => controllers.push((*name).to_owned()),
-                Err(err) => tracing::warn!(%err, controller = name, "not handed down to the leaves"),
+                Err(err) => tracing::warn!(%err, controller = name, "controller not enabled for the daemons"),
             }
         }
         let renewed = controllers.iter().any(|c| !before.contains(c));
@@ -128,10 +128,10 @@ impl Cgroups {
 
     /// Creates an empty leaf with these limits. Returns its `cgroup.procs`: a process that writes `0` to it moves into the leaf.
     ///
-    /// Fails while processes of the last generation are in the leaf, but kills them, so that a later attempt succeeds. Also fails if the
-    /// kernel refuses. Limits whose controller is not available are ignored.
+    /// If processes from the previous start are still in the leaf, kills them and fails, so that a later attempt succeeds. Also fails if
+    /// the kernel refuses. Limits whose controller is not available are ignored.
     pub fn make(&self, leaf: &Leaf, limits: &DaemonPolicy) -> io::Result<File> {
-        // Create the leaf anew, so that its counters start at 0 for each generation.
+        // Create the leaf anew, so that its counters start at 0 for each new process.
         if let Err(busy) = leaf.remove() {
             leaf.kill()?;
             return Err(busy);

@@ -38,15 +38,15 @@ struct Child {
     start_time: u64,
     channel: Channel,
     tasks: JoinSet<()>,
-    /// When the child ended, while processes that it left behind are still being killed.
+    /// Time at which the child ended. Only set while the processes that it left behind are being killed.
     ended: Option<Instant>,
 }
 
-/// All child processes. Orders for another generation than the present one do nothing.
+/// All child processes. Each start of an instance is a *generation*. Calls that name an older generation do nothing.
 #[derive(Debug)]
 pub(super) struct Children {
     all: BTreeMap<InstanceName, Child>,
-    /// Position in the log of each instance at which the lines of its last generation begin. `None`: they are in another log file.
+    /// For each instance, the log position at which the lines of its last process begin. `None`: they are in another log file.
     log_begins: BTreeMap<InstanceName, Option<Position>>,
     engine: mpsc::Sender<Msg>,
     /// Policies of the liveness checks, by daemon.
@@ -160,8 +160,8 @@ impl Children {
         self.all.get(&name).map(|child| child.process.deliver(signal))
     }
 
-    /// Handles the end of a process, and kills those that it left behind. Its slot is free when all of them are gone. `known`: whether this
-    /// engine started a process itself. Returns the fact for the table, if there is a new one.
+    /// Handles the end of a process, and kills those that it left behind. The instance can only be started again when all of them are gone.
+    /// `known` returns whether the engine itself started a process. Returns the fact for the table, if there is a new one.
     pub(super) fn end(&mut self, name: InstanceName, generation: u64, known: impl Fn(u32) -> bool) -> Option<Fact> {
         let engine = self.engine.clone();
         let child = self.get(name, generation)?;
@@ -207,8 +207,8 @@ impl Children {
         self.all.iter().filter(|(_, child)| child.process.halted()).map(|(name, child)| (*name, child.generation)).collect()
     }
 
-    /// Reads the start times of new processes. Must not be called between two spawns, because it takes time. It works for a process that has
-    /// ended too, because it is not reaped yet.
+    /// Reads the start times of new processes. This is slow, so do not call it between two spawns. It also works for a process that has
+    /// ended, because that process is not reaped yet.
     pub(super) fn read_start_times(&mut self) {
         for child in self.all.values_mut().filter(|child| child.start_time == 0) {
             child.start_time = proc::stat(child.process.number()).map_or(0, |stat| stat.starttime);
@@ -225,7 +225,7 @@ impl Children {
         self.log_begins.insert(name, at);
     }
 
-    /// Position in the log at which the lines of the last generation begin. If it is not known: the start of the log.
+    /// Position in the log at which the lines of the last generation begin. If the position is not known, returns the start of the log.
     pub(super) fn log_from(&self, name: InstanceName) -> Option<Position> {
         self.log_begins.get(&name).copied().unwrap_or(Some(Position::default()))
     }

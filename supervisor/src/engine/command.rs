@@ -21,7 +21,7 @@ const KILL: i32 = 9;
 /// Command for single instances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mark {
-    /// Leave the instance alone.
+    /// Put the instance on hold: do not restart it, and do not kill it if it hangs.
     Hold,
     /// End the hold.
     Unhold,
@@ -34,11 +34,11 @@ pub enum Mark {
 /// Explanation of an instance's state.
 #[derive(Debug, Clone)]
 pub struct Why {
-    /// Chain of causes, from the instance down to the one at fault.
+    /// Chain of causes: the instance, the one that it waits for, and so on to the root cause.
     pub chain: Vec<InstanceView>,
     /// Time since the last generation ended.
     pub last_end_ago: Option<Duration>,
-    /// Position in the log of the instance at which the lines of its last generation begin. `None`: they are in another log file.
+    /// Log position at which the lines of the instance's last process begin. `None`: they are in another log file.
     pub log_from: Option<Position>,
     /// Present settings for its restart pauses.
     pub backoff: BackoffPolicy,
@@ -67,7 +67,7 @@ impl Engine {
         done
     }
 
-    /// Handles a report that a link makes no progress: probes the process at its other end.
+    /// Handles a report that a connection between daemons makes no progress: probes the process at its other end.
     pub(crate) fn stall(&mut self, name: InstanceName, incarnation: u64) {
         self.counters.stalls.inc();
         self.table.stall(name, incarnation);
@@ -91,7 +91,7 @@ impl Engine {
         Ok(rx)
     }
 
-    /// Cancels an operation that has to end with its caller.
+    /// Cancels an operation whose caller has disconnected (`--cancel-on-disconnect`).
     pub(super) fn caller_left(&mut self, op: u64) {
         if let Ok(text) = self.table.cancel(self.now(), op, "the end of its caller") {
             self.event(None, "command", Cause::Command, None, format!("operation {op} cancelled, its caller has left: {text}"));
@@ -103,7 +103,7 @@ impl Engine {
     }
 
     fn begin_for(&mut self, request: Request, actor: Option<&Actor>) -> Result<u64, Refusal> {
-        // A retry after the end gets the same result, and the work is not repeated.
+        // A retry of a finished operation gets the same result, and the work is not repeated.
         if let Some(id) = self.operations.by_key(&request.asked.idempotency_key) {
             return Ok(id);
         }

@@ -1,4 +1,4 @@
-//! Handles the end of processes, and counts descriptors.
+//! Handles the end of processes, and checks that there are enough file descriptors for new ones.
 
 use std::collections::HashSet;
 
@@ -14,7 +14,7 @@ use crate::takeover::orphans;
 use crate::takeover::stray_processes::Patience;
 
 impl Engine {
-    /// Frees the slot when no process of its last generation is alive.
+    /// Reports the exit to the table once the process, and all processes that it started, have ended.
     pub(super) fn on_end(&mut self, name: InstanceName, generation: u64) {
         let known = self.known();
         let Some(fact) = self.children.end(name, generation, |pid| known.contains(&pid)) else { return };

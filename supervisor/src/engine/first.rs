@@ -9,7 +9,7 @@ use super::Engine;
 /// Pause before the first retry. Each further pause is twice as long.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The first start while it is not over.
+/// State of the first start while it is in progress.
 #[derive(Debug)]
 pub(super) struct FirstStart {
     op: u64,

@@ -1,4 +1,4 @@
-//! Starts the generations that the table orders.
+//! Starts a daemon's process when the table asks for it. Each start is a *generation*.
 
 use std::io;
 
@@ -17,7 +17,7 @@ impl Engine {
     /// Spawns a process and reports the result to the table.
     pub(super) fn spawn(&mut self, name: InstanceName, generation: u64) {
         let mut outcome = self.try_spawn(name, generation);
-        // Descriptors may have run out, so retry with those kept in reserve. Do it at once, before waiting callers take them.
+        // Descriptors may have run out, so retry with those kept in reserve. Do it at once, before new connections use up the freed descriptors.
         if outcome.as_ref().is_err_and(|cause| !cause.permanent()) && self.spare.release() {
             outcome = self.try_spawn(name, generation);
         }
@@ -29,7 +29,7 @@ impl Engine {
         self.table.hear(self.now(), name, generation, fact);
     }
 
-    /// Exchanges the program of a running generation. Returns whether the table already has the result.
+    /// Exchanges the program of a running generation. Returns true if the exchange cannot begin. The table has then been given that result.
     pub(super) fn exchange(&mut self, name: InstanceName, generation: u64) -> bool {
         let reads = self.config.fingerprints.get(&name.daemon).copied().unwrap_or(0);
         match self.exchange_order(name) {
@@ -47,7 +47,7 @@ impl Engine {
     fn exchange_order(&self, name: InstanceName) -> Result<ReexecRequest, String> {
         let spec = self.config.spec.daemons.get(&name.daemon).ok_or("it is not part of this node")?;
         let program = self.config.bin_dir.join(spec.binary);
-        let program = program.to_str().ok_or("the path of its program is no text")?.to_owned();
+        let program = program.to_str().ok_or("the path of its program is not UTF-8")?.to_owned();
         let number = spawn::nonce().map_err(|err| err.to_string())?;
         Ok(ReexecRequest { program, config: self.config.json.clone(), number })
     }

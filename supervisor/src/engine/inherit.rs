@@ -68,8 +68,8 @@ impl Engine {
         if admitted {
             self.children.admit(name, generation);
         }
-        // Probe now, so that a daemon that hangs is found at once and not at its next liveness check. The start timeout limits one that
-        // never answered.
+        // Probe now, so that a daemon that hangs is found at once and not at its next liveness check. A daemon that has never answered is
+        // covered by its start timeout.
         if up {
             self.children.probe(name, generation);
         }

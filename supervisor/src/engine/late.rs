@@ -22,7 +22,7 @@ fn rounds(zero: Instant) -> Rounds {
     Rounds { zero, daemon: Daemon::Api, how: watch::Sender::new(Spec::standard(Duration::ZERO).liveness()).subscribe() }
 }
 
-/// The host stood still, so the check was sent too late.
+/// The machine was paused, so the check was sent too late.
 #[tokio::test(start_paused = true)]
 async fn row_14_a_check_that_we_were_late_for_does_not_count() {
     let dir = tempfile::tempdir().unwrap();
@@ -39,11 +39,11 @@ async fn row_14_a_check_that_we_were_late_for_does_not_count() {
     assert!(matches!(first, Some(Msg::Fact(_, 1, Fact::Alive(Probe::Silent)))), "{first:?}");
     assert!(began.elapsed() >= LIVE_EVERY * 2, "the late check was counted: {:?}", began.elapsed());
     assert!(began.elapsed() < LIVE_EVERY * 2 + Duration::from_secs(5));
-    assert!(counters.engine_lag.get_sample_sum() >= (LIVE_TIMEOUT * 2).as_secs_f64(), "and it is seen that we were late");
+    assert!(counters.engine_lag.get_sample_sum() >= (LIVE_TIMEOUT * 2).as_secs_f64(), "the delay is recorded");
     live.abort();
 }
 
-/// The host stood still between the request and the answer.
+/// The machine was paused between the request and the answer.
 #[tokio::test(start_paused = true)]
 async fn row_14_a_check_that_we_heard_too_late_of_does_not_count() {
     let dir = tempfile::tempdir().unwrap();

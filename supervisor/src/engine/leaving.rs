@@ -1,8 +1,8 @@
-//! State of the node's end: whether it has begun, and the exit code of the supervisor.
+//! Tracks the shutdown of the node: whether it has begun, and the exit code of the supervisor.
 
 use wk_types::Exit;
 
-/// Once the end has begun, only a stop is accepted.
+/// Once the shutdown has begun, all operations except a stop are refused.
 #[derive(Debug, Default)]
 pub(super) struct Leaving {
     begun: bool,

@@ -1,4 +1,4 @@
-//! Public listeners: bound once, passed to every generation.
+//! Public listeners. The supervisor binds them once, and passes them to each new process of their daemon.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -105,9 +105,9 @@ impl Listeners {
         self.open.clear();
     }
 
-    /// Takes over the listeners of an earlier supervisor: those that systemd kept, or those that `copy` duplicates from a process of the
-    /// daemon, found by the inode of the socket. `held` tells whether such a process is alive. Then a socket that cannot be copied stays
-    /// only with that process. Otherwise the address is bound again.
+    /// Takes over the listeners of an earlier supervisor. Uses the copy that systemd kept, or calls `copy` to duplicate the socket from the
+    /// daemon's process by its inode. If both fail, binds the address again, unless `held` says that the daemon is still running. In that
+    /// case only the daemon has the socket.
     #[must_use]
     pub fn regain(
         wanted: &[PublicAddr],
@@ -149,7 +149,7 @@ impl Listeners {
         self.open.iter().filter_map(record).collect()
     }
 
-    /// Copies for one daemon. It must not have any process left.
+    /// Duplicates the listeners for a new process of a daemon. The daemon's previous process must have ended.
     ///
     /// # Errors
     /// No descriptor is free, or an address that its last process held cannot be bound.
@@ -181,12 +181,12 @@ fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
     Ok(socket.into())
 }
 
-/// Sets whether other sockets of the same user that also set this option can bind the port too.
+/// Sets `SO_REUSEPORT`. Sockets of the same user can share a port if they all set it.
 fn share_port(socket: impl AsFd, on: bool) -> io::Result<()> {
     rustix::net::sockopt::set_socket_reuseport(socket, on).map_err(Into::into)
 }
 
-/// Binds a socket without listening, which does not disturb others. `beside`: sockets of this node share the port.
+/// Binds a socket without listening, so it takes no connections yet. `beside`: share the port with another socket of this node.
 pub(crate) fn bound(addr: SocketAddr, beside: bool) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(addr), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
@@ -218,7 +218,7 @@ mod tests {
         assert!(text.contains(&format!("held by pid {}", std::process::id())), "{text}");
     }
 
-    /// This also works while a daemon still accepts on the old address with its own copy.
+    /// The address can change while a daemon still accepts on its copy of the old socket.
     #[test]
     fn a_port_of_ours_gets_another_address() {
         let wanted =

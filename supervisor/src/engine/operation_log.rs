@@ -78,7 +78,7 @@ impl OperationLog {
         self.0.get(&op).map(|e| &e.request)
     }
 
-    /// Sends one event. Does nothing after the end of the operation.
+    /// Sends one event. After the final event, the subscribed streams are closed.
     pub(super) fn tell(&mut self, op: u64, mut event: pb::OpEvent) {
         let Some(entry) = self.0.get_mut(&op) else { return };
         event.at_us = micros(entry.began.elapsed());

@@ -43,7 +43,8 @@ impl Ports {
         self.listeners.close();
     }
 
-    /// Applies changed addresses, if the listeners are open. An old copy would still accept clients, and no daemon would answer them.
+    /// Applies changed addresses, if the listeners are open. Also replaces the copies in systemd, because an old copy would still queue
+    /// clients that no daemon answers.
     pub(super) fn follow(&mut self, old: &[PublicAddr], new: &[PublicAddr], systemd: &mut Notifier) -> Result<(), BindError> {
         if self.listeners.is_closed() {
             return Ok(());

@@ -15,7 +15,7 @@ pub(crate) fn stat(pid: u32) -> Option<Stat> {
     process(pid)?.stat().ok()
 }
 
-/// Opens a pidfd. It always refers to the process that has the number now, even if the number is used again later.
+/// Opens a pidfd. It always refers to the process that has this pid now, even if the pid is reused later.
 pub(crate) fn handle(pid: u32) -> Option<(Pid, OwnedFd)> {
     let pid = Pid::from_raw(i32::try_from(pid).ok()?)?;
     Some((pid, pidfd_open(pid, PidfdFlags::empty()).ok()?))
@@ -26,7 +26,7 @@ pub(crate) fn is_live(stat: &Stat) -> bool {
     !matches!(stat.state, 'Z' | 'X')
 }
 
-/// Children of the main thread, including orphans that the kernel has assigned to it. Empty where the kernel does not list them.
+/// Children of the main thread, including orphans that the kernel has assigned to it. Empty if the kernel does not list them.
 pub(crate) fn children() -> Vec<u32> {
     Process::myself().and_then(|own| own.task_main_thread()?.children()).unwrap_or_default()
 }

@@ -24,7 +24,7 @@ pub struct Process {
     pid: Pid,
     pidfd: Arc<OwnedFd>,
     child: bool,
-    /// Marker in its environment. Processes that it starts inherit the marker, unless they remove it.
+    /// Marker in its environment (`WK_INSTANCE`). Processes that it starts inherit the marker, unless they remove it.
     identity: Arc<str>,
     leaf: Option<Arc<Leaf>>,
 }
@@ -74,7 +74,7 @@ impl Process {
     pub fn signal(&self, step: EndStep) -> io::Result<()> {
         match step {
             EndStep::Term => self.send(Signal::TERM).and_then(|()| self.send(Signal::CONT)),
-            // A stopped process only reacts to SIGKILL, which leaves no core, so it is continued.
+            // A stopped process only reacts to SIGKILL, which leaves no core dump, so send SIGCONT too.
             EndStep::Abort => self.send(Signal::ABORT).and_then(|()| self.send(Signal::CONT)),
             EndStep::Kill => {
                 self.kill_group();
@@ -101,9 +101,9 @@ impl Process {
         }
     }
 
-    /// Kills all processes of the instance: its control group, if there is one. Otherwise a child's process group, whose number is safe
-    /// because the child is not reaped yet (only [`Self::exit`] does that). The number of an adopted process may belong to another process
-    /// by now, so its processes are found by their marker.
+    /// Kills all processes of the instance. Uses its control group, if there is one. Otherwise, for a child, kills its process group. That
+    /// id cannot have been reused, because only [`Self::exit`] reaps the child. The pid of an adopted process may have been reused, so its
+    /// processes are found by their marker.
     fn kill_group(&self) {
         if let Some(leaf) = &self.leaf {
             match leaf.kill() {
@@ -122,8 +122,8 @@ impl Process {
         }
     }
 
-    /// Kills processes that it left behind and returns their number. When this is 0, the slot is free. `strangers`: children that the
-    /// engine does not watch. Must be called after [`Self::ended`].
+    /// Kills processes that it left behind and returns their number. When this is 0, the instance can be started again. `strangers`:
+    /// children that the engine does not watch. Must be called after [`Self::ended`].
     pub fn clear(&self, strangers: impl FnOnce() -> Vec<u32>) -> usize {
         if let Some(leaf) = self.leaf.as_ref().filter(|l| l.populated()) {
             let count = leaf.processes().max(1);
@@ -147,8 +147,8 @@ impl Process {
         matches!(status, Ok(Some(status)) if status.stopped())
     }
 
-    /// Exit status. Also removes its empty control group. Must be called once, after [`Self::clear`], because it frees the number of a
-    /// child.
+    /// Reaps the process, removes its empty control group, and returns the exit status. Must be called once, after [`Self::clear`], because
+    /// the pid can be reused afterwards.
     #[must_use]
     pub fn exit(&self) -> Exit {
         let exit = self.exit_status();
@@ -173,8 +173,8 @@ impl Process {
         }
     }
 
-    /// Exit status of a process that is not a child. From Linux 6.15 the pidfd keeps it after the parent has reaped the process; before
-    /// that, the zombie shows it.
+    /// Exit status of a process that is not a child. Until its parent reaps the process, `/proc` shows the status. Afterwards only the
+    /// pidfd has it, on Linux 6.15 or newer.
     fn status_of_another(&self) -> Option<Exit> {
         let status = sys::exit_status(self.pidfd.as_fd()).or_else(|| zombie_status(self.number()))?;
         Some(status.into())
@@ -215,8 +215,8 @@ mod tests {
         sys::Program { path, args, env: Vec::new(), fds: Vec::new(), group, fence: None, files_max: None, oom_score: 0, dies_with: None }
     }
 
-    /// The child blocks when it writes to the full pipe, which stands for its control group. So its parent waits in the kernel, like a
-    /// process that waits for a disk.
+    /// The child blocks when it writes to the full pipe, which replaces its `cgroup.procs` in this test. So its parent waits in the kernel,
+    /// like a process that waits for a disk.
     #[test]
     fn a_thread_that_waits_for_the_kernel_is_seen() {
         use std::io::Read;

@@ -22,7 +22,7 @@ use crate::table::backoff::Time;
 pub(super) struct Published {
     snapshot: watch::Sender<Arc<Snapshot>>,
     nodes: watch::Sender<Arc<node::Table>>,
-    /// Until then, the node table of the earlier supervisor stays published.
+    /// The node table of the earlier supervisor stays published until this time.
     hold_until: Option<Instant>,
 }
 
@@ -68,7 +68,7 @@ impl Published {
 impl Engine {
     pub(super) fn publish(&mut self) {
         let (now, held) = (self.now(), self.published.holds(self.table.is_confirming()));
-        // Do not publish which slot owns which buckets before it is on disk, where the next supervisor can read it.
+        // Save the assignment of work (buckets) to slots before publishing it, so that the next supervisor knows what was published.
         if self.save_epoch() && !held {
             let show = |path: PathBuf| path.display().to_string();
             let mut table = self.table.node_table(now, u32::from(self.config.node_id), |name, generation| {

@@ -1,4 +1,4 @@
-//! Readiness and liveness of one generation, over its health socket.
+//! Checks the readiness and liveness of a daemon's process over its health socket.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,16 +24,16 @@ use crate::limits::{HEALTH_GRACE, HEALTH_RETRY};
 use crate::metrics::Counters;
 use crate::table::{Fact, Probe};
 
-/// Service that tells whether a daemon can take work.
+/// Health service that reports whether a daemon can take work.
 const READY: &str = "wk.ready";
-/// Service that is answered by the executor that does the daemon's work.
+/// Health service for liveness. The daemon's main executor answers it, so a blocked executor is noticed.
 const LIVE: &str = "wk.live";
 /// Options of the only connection to a daemon: HTTP/2 pings, also while idle. Why: `docs/supervisor.md` §4.
 pub(crate) const DIAL: DialOptions =
     DialOptions { keep_alive: Some((Duration::from_secs(5), Duration::from_secs(5))), answer_within: None };
 
-/// Follows `wk.ready` for the life of a generation. `up`: it has answered before, so silence means that it is lost, unless a debugger holds
-/// it. Never returns; the owner drops this task when the process has ended.
+/// Watches `wk.ready` while the process lives. `up`: the process has answered before, so silence counts as a lost connection, unless a
+/// debugger has paused it. Never returns; the owner drops this task when the process has ended.
 pub(crate) async fn watch(channel: Channel, identity: String, facts: FactSender, pid: u32, mut up: bool) {
     let mut lost_since: Option<Instant> = None;
     loop {
@@ -112,7 +112,7 @@ impl Rounds {
     }
 }
 
-/// First common moment after `at`, counted from `zero`.
+/// First time after `at` that is a whole number of periods after `zero`.
 fn round_after(zero: Instant, at: Instant, period: Duration) -> Instant {
     let rounds = at.duration_since(zero).as_nanos() / period.as_nanos().max(1);
     zero + period * u32::try_from(rounds + 1).unwrap_or(u32::MAX)
@@ -151,7 +151,7 @@ pub(crate) async fn live(channel: Channel, facts: FactSender, pid: u32, mut roun
     }
 }
 
-/// Checks at once whether the process is alive: two checks of one second each, of which one must be answered.
+/// Checks at once whether the process is alive. It must answer one of two checks, each with a timeout of one second.
 pub(crate) async fn probe(channel: Channel, facts: FactSender, pid: u32) {
     let mut misses = Misses::default();
     loop {
@@ -162,7 +162,7 @@ pub(crate) async fn probe(channel: Channel, facts: FactSender, pid: u32) {
         // Wait for the full second, even if the check fails earlier with an error.
         sleep(CHECK_TIMEOUT.saturating_sub(began.elapsed())).await;
         match misses.one(began.elapsed()) {
-            // The supervisor was late itself, so the missing answer says nothing.
+            // The supervisor was late itself, so the missing answer does not prove a hang.
             Some(Verdict::Unknown) => return facts.send(Fact::Probed(Probe::Answered)).await,
             Some(Verdict::Silent) => break,
             None => {}
@@ -200,6 +200,6 @@ mod tests {
         let (zero, period) = (Instant::now(), Duration::from_secs(10));
         let at = |ms| round_after(zero, zero + Duration::from_millis(ms), period).duration_since(zero);
         assert_eq!([at(0), at(3), at(9_999)], [period; 3]);
-        assert_eq!([at(10_000), at(10_001)], [period * 2; 2], "the moment itself is over");
+        assert_eq!([at(10_000), at(10_001)], [period * 2; 2], "strictly after the given time");
     }
 }

@@ -93,7 +93,7 @@ impl Engine {
         let mut op = 0;
         let starting = if apply { self.table.begin_anew(self.now(), &behind) } else { Vec::new() };
         if !starting.is_empty() {
-            message = format!("{message}; {} had not started yet and begin anew with it", daemons(&starting).join(", "));
+            message = format!("{message}; {} were still starting and restart with it", daemons(&starting).join(", "));
         }
         behind.retain(|name| !starting.contains(name));
         if apply && !behind.is_empty() {
@@ -110,7 +110,7 @@ impl Engine {
         !sealed.is_empty()
     }
 
-    /// Instances that run with an older configuration than their next generation would get. Includes processes of an earlier supervisor.
+    /// Instances whose process runs with an outdated configuration and needs a restart. Includes processes of an earlier supervisor.
     pub(super) fn behind(&self, config: &Config) -> Vec<InstanceName> {
         let read = self.table.instances().filter_map(|i| Some((i.name, i.run.as_ref()?.reads?)));
         read.filter(|(name, reads)| config.fingerprints.get(&name.daemon) != Some(reads)).map(|(name, _)| name).collect()

@@ -1,4 +1,4 @@
-//! Exchanges the supervisor's binary (`wkctl reexec` and SIGUSR2): first a trial of the new one, then exec.
+//! Exchanges the supervisor's binary (`wkctl reexec` and SIGUSR2). The new binary first does a trial run, and then replaces this program by exec.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -24,7 +24,7 @@ type Waiter = Option<oneshot::Sender<Refusal>>;
 /// Exchange of the supervisor's binary.
 #[derive(Debug)]
 pub(super) struct Exchange {
-    /// Pid of the trial that is under way, and the caller that is told of a refusal.
+    /// Pid of the running trial, and the caller to notify if the exchange is refused.
     trial: Option<(u32, Waiter)>,
     /// Sockets that are handed over to the new binary.
     sockets: Sockets,
@@ -65,7 +65,7 @@ impl Engine {
         }
     }
 
-    /// Handles a cleaned runtime folder: writes the record again, and keeps the new socket for the next supervisor.
+    /// Handles a cleaned runtime folder: writes the state file again, and keeps the new socket for the next supervisor.
     pub(crate) fn rebound(&mut self, which: Socket, socket: std::os::fd::OwnedFd) {
         self.console.line("warning: the runtime folder was cleaned; socket and record are made again");
         match which {

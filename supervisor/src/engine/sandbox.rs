@@ -15,8 +15,8 @@ use crate::config::Config;
 /// Access rights for writing to files and folders. Later versions add devices and sockets.
 const WRITES: ABI = ABI::V3;
 
-/// Rules of a daemon. `None` if they are switched off or the kernel has no Landlock. They are created for each generation, because a folder
-/// may have been replaced by another of the same name.
+/// Rules of a daemon. `None` if they are switched off or the kernel has no Landlock. They are created again for each start, because a
+/// folder may have been replaced by another of the same name.
 ///
 /// # Errors
 /// A folder cannot be created or opened, or the kernel refuses a rule.
@@ -24,13 +24,13 @@ pub(crate) fn of(config: &Config, daemon: Daemon) -> io::Result<Option<OwnedFd>>
     if config.settings.supervisor.sandbox { fence(&folders(config, daemon), &files(daemon)) } else { Ok(None) }
 }
 
-/// Folders in which a daemon may write. The runtime folder has the sockets, and the black boxes that record the item being handled.
-/// `quarantine` has messages that crashed their receiver.
+/// Folders in which a daemon may write. The runtime folder has the sockets, and the files (*black boxes*) in which each daemon records the
+/// item that it is handling. `quarantine` has messages that crashed their receiver.
 fn folders(config: &Config, daemon: Daemon) -> Vec<PathBuf> {
     let own = match daemon {
         Daemon::Cluster => vec![config.data_dir.join("cluster"), config.raft_dir.clone()],
         Daemon::Api => vec![config.data_dir.join("api"), config.data_dir.join("quarantine")],
-        // It records there which users are online.
+        // The user worker records in `online` which users are online.
         Daemon::Worker(Pool::User) => vec![config.data_dir.join("online"), config.data_dir.join("quarantine")],
         Daemon::Gateway | Daemon::Worker(_) => vec![config.data_dir.join("quarantine")],
         Daemon::PluginHost => config.plugin_dirs.iter().chain(&config.plugin_socket_dir).cloned().collect(),
@@ -40,7 +40,7 @@ fn folders(config: &Config, daemon: Daemon) -> Vec<PathBuf> {
 
 /// Places whose existing files may be written, but where none may be created.
 fn files(daemon: Daemon) -> Vec<&'static Path> {
-    // The store names its threads there.
+    // The store writes to `/proc` to name its threads.
     let names = (daemon == Daemon::Cluster).then_some("/proc");
     ["/dev/null"].into_iter().chain(names).map(Path::new).collect()
 }
@@ -55,7 +55,7 @@ fn empty() -> io::Result<RulesetCreated> {
     rules.and_then(Ruleset::create).map_err(io::Error::other)
 }
 
-/// Rules that forbid writing, except in these folders, which are created, and to existing files in these places.
+/// Builds rules that only allow writing in `folders`, and to existing files below `files`. Creates missing folders.
 pub(crate) fn fence(folders: &[PathBuf], files: &[&Path]) -> io::Result<Option<OwnedFd>> {
     let mut rules = empty()?;
     let named = |path: &Path, e: &dyn std::error::Error| io::Error::other(format!("{}: {e}", path.display()));

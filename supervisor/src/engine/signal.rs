@@ -15,14 +15,14 @@ impl Engine {
             SIGUSR2 => self.reexec(None),
             SIGQUIT => self.dump(),
             SIGUSR1 => self.reopen_log(),
-            // The terminal is gone, so nobody can stop the node there any more. End it.
+            // The terminal is gone, so nobody can stop the node from it any more. Stop the node now.
             SIGHUP if self.console.is_terminal() && !self.console.has_terminal() => self.stop_signal(),
             SIGHUP => self.reload_by_signal(),
             _ => self.stop_signal(),
         }
     }
 
-    /// Reaps children that belong to no generation, and probes daemons that were stopped.
+    /// Reaps orphans, and probes daemons that were stopped by a signal.
     fn look_after_children(&mut self) {
         let known = self.known();
         orphans::reap(|pid| known.contains(&pid));
@@ -32,7 +32,7 @@ impl Engine {
         }
     }
 
-    /// First signal: drain. Second: deadlines of one second. Third: kill.
+    /// The first signal stops the node gracefully. The second shortens all deadlines to one second. The third kills the daemons.
     fn stop_signal(&mut self) {
         let signals = self.leaving.signal();
         self.first = None;
@@ -43,8 +43,8 @@ impl Engine {
         }
         let asked = pb::OpRequest { fast: signals == 2, now: signals > 2, ..Default::default() };
         self.console.line(match signals {
-            1 => "stopping: again for deadlines of 1 s",
-            2 => "stopping fast: again to kill",
+            1 => "stopping: signal again for deadlines of 1 s",
+            2 => "stopping fast: signal again to kill",
             _ => "killing",
         });
         if let Err(refusal) = self.begin(Request { kind: Kind::Stop, asked }) {
@@ -59,8 +59,7 @@ impl Engine {
         self.event(None, "supervisor", Cause::Supervisor, None, text);
     }
 
-    /// Reopens the supervisor's own log. The event file notices by itself that it was moved, and daemons keep their logs until their next
-    /// generation.
+    /// Reopens the supervisor's own log. The event file is opened for each write, and moved logs of daemons are detected separately.
     fn reopen_log(&mut self) {
         match crate::observe::logs::reopen(&self.config) {
             Ok(()) => self.event(None, "supervisor", Cause::Supervisor, None, "logs reopened".into()),

@@ -13,7 +13,7 @@ impl SpareFds {
         Self(open(SPARE_FDS))
     }
 
-    /// Opens those again that [`Self::release`] has closed.
+    /// Reopens the descriptors that [`Self::release`] has closed.
     pub(super) fn refill(&mut self) {
         self.0.extend(open(SPARE_FDS - self.0.len()));
     }

@@ -1,4 +1,4 @@
-//! Starts the process of a generation: prepares listeners, configuration, lock and log, and runs the program in a child.
+//! Starts a daemon's process: prepares listeners, configuration, lock and log, and runs the program in a child. Each start is a *generation*.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -34,7 +34,7 @@ pub struct Spawned {
     pub pid: Pid,
     /// Descriptor for signals and for waiting.
     pub pidfd: OwnedFd,
-    /// Position in the log of the instance at which the lines of this generation begin. `None`: they are in another log file.
+    /// Log position at which the lines of this process begin. `None`: they are in another log file.
     pub log_begin: Option<Position>,
     /// Time from the clone of the child until its program runs.
     pub exec: Duration,
@@ -48,7 +48,7 @@ pub struct Order<'a> {
     pub marker: &'a Marker,
     /// Number of slots in its pool.
     pub slots: u16,
-    /// Whether the last generation was killed from outside. Then the item that it was handling did not cause its end.
+    /// Whether the last generation was killed from outside. If so, the daemon does not blame the item that it was handling.
     pub killed: bool,
     /// Public listeners by name.
     pub public: Copies,
@@ -61,7 +61,7 @@ pub struct Order<'a> {
 ///
 /// # Errors
 /// [`Cause::Spawn`]. It is permanent if the daemon is not part of this node, an argument contains a zero byte, or the binary cannot be
-/// executed. A retry may cure everything else.
+/// executed. After any other error, a retry may succeed.
 pub fn spawn(mut order: Order<'_>) -> Result<Spawned, Cause> {
     let config = order.config;
     let name = order.marker.name;
@@ -105,7 +105,7 @@ pub fn spawn(mut order: Order<'_>) -> Result<Spawned, Cause> {
     Ok(Spawned { pid, pidfd, log_begin, exec: began.elapsed() })
 }
 
-/// Environment as `KEY=value`: inherited variables, and those that the daemon's contract defines.
+/// Environment as `KEY=value`: inherited variables, and those that every daemon expects from its supervisor.
 fn environment(order: &Order<'_>, fds: &[(String, OwnedFd)]) -> Vec<OsString> {
     let inherited = order.config.child_env.iter().map(|(key, value)| format!("{key}={value}").into());
     let killed = order.killed.then(|| "WK_LAST_END=killed".into());
@@ -133,7 +133,7 @@ fn c_string(text: &OsStr) -> Result<CString, Cause> {
     CString::new(text.as_bytes()).map_err(|_| permanent(format!("{} holds a zero byte", text.display())))
 }
 
-/// Name of the link socket: `link`, or `link.<pool>` in a process with several pools.
+/// Name of the socket on which other daemons connect: `link`, or `link.<pool>` in a process with several pools.
 fn link_name(spec: &DaemonSpec, daemon: Daemon) -> String {
     match daemon {
         Daemon::Worker(pool) if !spec.hosts.is_empty() => format!("link.{}", pool.name()),
@@ -188,7 +188,7 @@ pub fn nonce() -> io::Result<u64> {
     Ok(u64::from_le_bytes(bytes).max(1))
 }
 
-/// File in memory with a text that cannot be changed any more.
+/// Creates a sealed (read-only) memfd with this text.
 fn sealed(text: &str) -> io::Result<OwnedFd> {
     let fd = rustix::fs::memfd_create("wk-config", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
     let mut file = File::from(fd);
@@ -219,10 +219,9 @@ fn bound(path: &Path, kind: Type) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Uses the supervisor's log, because a missing log folder must not keep a daemon from starting. Its own log then has no lines of this
-/// generation.
+/// Falls back to the supervisor's log, because a missing log folder must not keep a daemon from starting.
 fn our_log(name: InstanceName, error: &io::Error) -> io::Result<(File, Option<Position>)> {
-    tracing::warn!(%name, err = error as &dyn std::error::Error, "log cannot be opened, its lines come here");
+    tracing::warn!(%name, err = error as &dyn std::error::Error, "log cannot be opened, using the supervisor's log");
     Ok((File::from(rustix::io::fcntl_dupfd_cloexec(io::stderr(), 0)?), None))
 }
 

@@ -60,11 +60,11 @@ impl StateFiles {
     /// Records a process that is about to be started.
     pub(super) fn intend(&mut self, marker: &Marker) {
         if let Err(err) = self.ledger.intend(marker) {
-            tracing::error!(%err, "intent of a fork not saved");
+            tracing::error!(%err, "planned process start not recorded");
         }
     }
 
-    /// Makes the next record complete, because the file is gone.
+    /// Makes the next save write the whole record, because the file is gone.
     pub(super) fn begin_record_anew(&mut self) {
         self.ledger.begin_anew();
     }
@@ -124,7 +124,7 @@ impl Engine {
         if !self.files.has_epoch(epoch) {
             self.record();
             if let Some(text) = self.files.save_epoch(epoch) {
-                self.console.line(&format!("error: {text}; until this works the daemons hear nothing of a change"));
+                self.console.line(&format!("error: {text}; until this works the daemons get no new node table"));
             }
         }
         self.files.has_epoch(epoch)
@@ -137,7 +137,7 @@ impl Engine {
         }
     }
 
-    /// Saves the configuration, for a next supervisor that finds an invalid one.
+    /// Saves the configuration, so that the next supervisor can use it if the file is invalid by then.
     pub(super) fn save_config(&self) {
         if let Err(err) = crate::takeover::last_config::keep(&self.config) {
             tracing::error!(%err, "configuration not kept for a successor");

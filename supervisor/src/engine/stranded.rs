@@ -16,7 +16,7 @@ use crate::files::removed;
 /// started. A node that ran as root and without Landlock worked anyway, and stored its messages below this folder.
 pub(crate) const THEN: &str = "/";
 
-/// Creates links to the stores where they are expected now. Must be called before a cluster daemon starts. It is cheap.
+/// Creates symbolic links from the configured paths to the actual stores. Must be called before a cluster daemon starts. It is cheap.
 ///
 /// # Errors
 /// The raft log of the node is in another folder, and no link can be created.
@@ -40,7 +40,7 @@ fn relative(config: &Config, then: &Path) -> io::Result<()> {
     old.try_for_each(|(now, old)| if holds_store(&old) && old != *now { make(now, &old) } else { Ok(()) })
 }
 
-/// Makes `<dataDir>/raft` the raft log or a link to it. With the link, a store still finds its log after `storage.raftDir` was changed.
+/// Ensures that `<dataDir>/raft` is the raft log or a link to it. With the link, a store still finds its log after `storage.raftDir` was changed.
 fn log(config: &Config) -> io::Result<()> {
     let (home, now) = (config.data_dir.join("raft"), &config.raft_dir);
     if home == *now {
@@ -73,7 +73,7 @@ fn holds_store(path: &Path) -> bool {
 fn make(now: &Path, old: &Path) -> io::Result<()> {
     now.parent().map_or(Ok(()), fs::create_dir_all)?;
     symlink(old, now)?;
-    tracing::warn!(now = %now.display(), old = %old.display(), "the store of this node stays where it was made, a link leads to it");
+    tracing::warn!(now = %now.display(), old = %old.display(), "created a link to the store in its old folder");
     Ok(())
 }
 
@@ -120,7 +120,7 @@ mod tests {
         store(&then.join("data/data/cluster"), "identity");
         let whole = config(dir.path(), &format!("rootDir: {}\n", dir.path().join("start/data").display()));
         link(&whole, &then).unwrap();
-        assert!(!linked.exists(), "a whole path has always meant itself");
+        assert!(!linked.exists(), "absolute paths were never resolved differently");
     }
 
     #[test]

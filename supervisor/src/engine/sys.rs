@@ -21,7 +21,7 @@ use crate::limits::LOW_FDS;
 /// may only make system calls.
 #[derive(Debug)]
 pub(crate) struct Program {
-    /// Path of the file, and arguments that begin with its name.
+    /// Path of the program. `args` begins with the program's name.
     pub(crate) path: CString,
     pub(crate) args: Vec<CString>,
     /// Complete environment as `KEY=value`.
@@ -34,10 +34,10 @@ pub(crate) struct Program {
     pub(crate) fence: Option<OwnedFd>,
     /// Limit of open files.
     pub(crate) files_max: Option<u64>,
-    /// The process with the highest score is killed first when memory runs out. Raising it needs no privilege. Where lowering it is not
-    /// allowed, the score stays.
+    /// `oom_score_adj`: the process with the highest score is killed first when memory runs out. Raising the score needs no privilege. If
+    /// lowering it is not allowed, it stays unchanged.
     pub(crate) oom_score: i16,
-    /// Its parent. If set, the kernel sends the child a SIGTERM when the thread that started it ends.
+    /// Pid of its parent. If set, the kernel sends the child a SIGTERM when the thread that started it ends.
     pub(crate) dies_with: Option<Pid>,
 }
 
@@ -100,7 +100,7 @@ impl Program {
         let error = io::Error::last_os_error();
         mask.thread_set_mask().map_err(|e| LaunchError::new("signal mask", e))?;
         let Some(pid) = (pid > 0).then(|| Pid::from_raw(pid)).flatten() else { return Err(LaunchError::new("clone", error)) };
-        // SAFETY: the kernel has just opened it for us, and told no other process.
+        // SAFETY: the kernel has just opened this pidfd for us, and nothing else owns it.
         let handle = unsafe { OwnedFd::from_raw_fd(number) };
         match setup.failed.into_inner() {
             None => Ok((pid, handle)),
@@ -113,8 +113,8 @@ impl Program {
     }
 }
 
-/// Signals that the supervisor ignores. A program that it executes would ignore them too, because exec resets handlers but not ignored
-/// signals. They were ignored at the start, or by the standard library. All signals if they cannot be read.
+/// Signals that the supervisor ignores. A program that it executes would ignore them too, because exec resets handlers but not ignored signals. They
+/// were already ignored when the supervisor started, or the standard library ignores them. If the set cannot be read, this lists all signals.
 static IGNORED: LazyLock<Vec<libc::c_int>> = LazyLock::new(|| {
     let mask = procfs::process::Process::myself().and_then(|own| own.status()).map_or(u64::MAX, |status| status.sigign);
     (1..=libc::SIGRTMAX()).filter(|signal| mask >> (signal - 1) & 1 == 1).collect()
@@ -152,7 +152,7 @@ impl ChildSetup<'_> {
         let at = |step: &'static str| move |e: Errno| (step, e);
         let last = || Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::INVAL);
         for signal in self.ignored {
-            // SAFETY: the default action is valid for each.
+            // SAFETY: the default action is valid for every signal.
             unsafe { libc::signal(*signal, libc::SIG_DFL) };
         }
         rustix::process::setsid().map_err(at("setsid"))?;
@@ -176,14 +176,14 @@ impl ChildSetup<'_> {
         }
         nix::sys::prctl::set_no_new_privs().map_err(|e| ("no_new_privs", Errno::from_raw_os_error(e as i32)))?;
         if let Some(fence) = &self.program.fence {
-            // SAFETY: plain numbers; the kernel keeps what it needs of the descriptor.
+            // SAFETY: the arguments are plain numbers, and the kernel does not use the descriptor after the call.
             if unsafe { libc::syscall(libc::SYS_landlock_restrict_self, fence.as_raw_fd(), 0) } != 0 {
                 return Err(("landlock", last()));
             }
         }
         rustix::process::chdir(c"/").map_err(at("chdir"))?;
         for (number, fd) in &self.program.fds {
-            // SAFETY: the table of descriptors is the child's own, and no number that is replaced here is used after.
+            // SAFETY: the child has its own descriptor table, and does not use the replaced descriptors afterwards.
             if unsafe { libc::dup2(fd.as_raw_fd(), *number) } < 0 {
                 return Err(("dup2", last()));
             }
@@ -210,10 +210,10 @@ pub(crate) fn inherited(number: i32) -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
-/// Closes every inherited descriptor above 2 on exec, so that daemons get only the descriptors that their contract names.
+/// Closes every inherited descriptor above 2 on exec, so that daemons get only the descriptors that are meant for them.
 #[expect(unsafe_code, reason = "close_range has no safe wrapper")]
 pub(crate) fn seal_inherited() -> io::Result<()> {
-    // SAFETY: with CLOSE_RANGE_CLOEXEC nothing is closed, a flag of open descriptors is set; the arguments are plain numbers.
+    // SAFETY: CLOSE_RANGE_CLOEXEC only sets a flag and closes nothing. The arguments are plain numbers.
     let done = unsafe { libc::close_range(3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC.cast_signed()) };
     if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
@@ -260,7 +260,7 @@ pub(crate) fn has_close_range() -> bool {
 /// Whether io_uring can be used. The kernel, a container or a seccomp filter can forbid it.
 #[expect(unsafe_code, reason = "io_uring_setup has no safe wrapper here")]
 pub(crate) fn has_io_uring() -> bool {
-    // SAFETY: with zero entries and no parameters the kernel makes nothing and refuses: with EINVAL or EFAULT where rings exist.
+    // SAFETY: with zero entries and no parameters the call fails and creates nothing. If io_uring is available, the error is EINVAL or EFAULT.
     let done = unsafe { libc::syscall(libc::SYS_io_uring_setup, 0, std::ptr::null_mut::<libc::c_void>()) };
     let errno = io::Error::last_os_error().raw_os_error();
     done >= 0 || matches!(errno, Some(libc::EINVAL | libc::EFAULT))
@@ -347,7 +347,7 @@ mod tests {
         let script = "echo $A $$ $(cut -d' ' -f6 /proc/$$/stat) $(ulimit -n) $(cat /proc/$$/oom_score_adj) $PWD $HOME; \
                       [ /proc/$$/fd/3 -ef /proc/$$/fd/1 ] && echo passed; exec grep -E 'NoNewPrivs|SigBlk|SigIgn' /proc/self/status";
         let (mut program, out) = program("/bin/sh", &["-c", script]);
-        // Swapped numbers: the descriptor for number 3 has the number that another one is to get.
+        // Pass a descriptor with a low number, which could collide with the numbers that the child gets.
         let low = rustix::io::fcntl_dupfd_cloexec(&out, 3).unwrap();
         program.fds.push((3, low));
         let (pid, handle) = program.launch().unwrap();

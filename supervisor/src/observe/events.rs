@@ -26,11 +26,11 @@ use crate::table::Kind;
 use fold::Fold;
 pub use journal::Journal;
 
-/// Reason of an event. A fixed set, because the names are part of the JSON schema.
+/// Reason for an event. A fixed set, because the names are part of the JSON schema.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::EnumString)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Cause {
-    /// The instance is wanted, so it is started.
+    /// The instance should run, so it is started.
     Start,
     /// Stop operation.
     Stop,
@@ -89,12 +89,12 @@ impl Cause {
         self.into()
     }
 
-    /// Reason that belongs to an operation.
+    /// Reason for the events that an operation causes.
     pub fn of_op(kind: Kind) -> Self {
         kind.name().parse().unwrap_or(Self::Supervisor)
     }
 
-    /// Reason that belongs to a crash.
+    /// Reason for the events that a crash causes.
     pub fn of(cause: &crate::table::cause::Cause) -> Self {
         cause.label().parse().unwrap_or(Self::Unknown)
     }
@@ -155,7 +155,7 @@ impl Hub {
         self.write(&mut inner, now);
     }
 
-    /// Numbers events, and writes them to all destinations.
+    /// Gives the events sequence numbers, and writes them to all destinations.
     fn write(&self, inner: &mut Inner, events: Vec<pb::Event>) {
         for event in events {
             inner.seq += 1;
@@ -176,7 +176,7 @@ impl Hub {
         }
     }
 
-    /// Writes events that were held back for long enough, or all of them. Returns the time of the next call.
+    /// Writes the events that were held back for long enough. With `all`, writes every held event. Returns when to call this again.
     fn settle(&self, all: bool) -> Option<Instant> {
         let mut inner = self.inner.lock().ok()?;
         let now = Instant::now();

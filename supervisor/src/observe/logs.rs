@@ -38,8 +38,8 @@ pub fn reopen(config: &Config) -> io::Result<()> {
     rustix::stdio::dup2_stderr(own(config)?).map_err(Into::into)
 }
 
-/// The last [`LOG_TAIL_LINES`] lines after a position, without debug lines. Empty if the file cannot be read, or for `None`, when the lines
-/// are in another log.
+/// The last [`LOG_TAIL_LINES`] lines after a position, without debug lines. Empty if the file cannot be read, or if `from` is `None`, which
+/// means that the lines are in another log.
 pub fn tail(path: &Path, from: Option<Position>) -> Vec<String> {
     from.and_then(|from| read_last(path, from, LOG_TAIL_LINES, LOG_TAIL_BYTES, |line| !is_detail(line)).ok()).unwrap_or_default()
 }
@@ -95,8 +95,8 @@ mod tests {
         let details = "2026-01-01T00:00:00Z DEBUG wk: a\n{\"timestamp\":\"2026-01-01T00:00:00Z\",\"level\":\"DEBUG\"}\n2026-01-01T00:00:00Z  INFO wk: b\n";
         fs::write(&path, details).unwrap();
         assert_eq!(tail(&path, Some(Position::default())), ["2026-01-01T00:00:00Z  INFO wk: b"]);
-        assert_eq!(last(&path, 9).len(), 3, "who asks for the log gets all of it");
-        // After logrotate with `copytruncate`, and without it.
+        assert_eq!(last(&path, 9).len(), 3, "`last` includes debug lines");
+        // Simulate logrotate, first with `copytruncate` and then with a rename.
         fs::write(&path, "after\n").unwrap();
         assert_eq!(tail(&path, Some(begin)), ["after"]);
         fs::rename(&path, dir.path().join("a.log.1")).unwrap();

@@ -14,7 +14,7 @@ use crate::engine::proc;
 
 /// A measurement is reused for this long.
 const FRESH: Duration = Duration::from_millis(500);
-/// Number of measurements kept. Older ones are removed first.
+/// At this number of cached measurements, the expired ones are removed.
 const KEPT_MAX: usize = 1024;
 
 #[derive(Debug, Clone, Copy, Default)]

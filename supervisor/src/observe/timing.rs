@@ -1,4 +1,4 @@
-//! Times of a start: which daemons waited, which worked, and which chain determined the total.
+//! Times of a start: how long each daemon waited and worked, and the *critical chain* of daemons that determined the total.
 
 use std::time::Duration;
 
@@ -42,8 +42,8 @@ pub struct Timing {
     pub rows: Vec<Row>,
     /// Time until all required daemons were Ready.
     pub total: Duration,
-    /// Part of the total in which the critical chain waited for the supervisor: until its first process was running, and between each
-    /// readiness and the activation that it allowed. `None`: recorded by a version that did not measure it.
+    /// Time that the critical chain spent waiting for the supervisor: until its first process was running, and from each daemon's readiness
+    /// to the activation of the next. `None`: recorded by a version that did not measure it.
     #[serde(default)]
     pub overhead: Option<Duration>,
 }
@@ -125,7 +125,7 @@ fn row(name: InstanceName, began: Time, t: &Times) -> Option<Row> {
     })
 }
 
-/// Requirement for which `name` waited last. `None` if it did not wait for any.
+/// Required daemon for which `name` had to wait longest. `None` if it did not wait for any.
 fn decided_by(spec: &Spec, rows: &[Row], times: &[(InstanceName, Times)], name: InstanceName) -> Option<InstanceName> {
     let (_, t) = times.iter().find(|(n, _)| *n == name)?;
     if t.activate? <= t.up? {
@@ -177,7 +177,7 @@ mod tests {
             assert_eq!(row.wait + row.own(), row.ready_at, "{row:?}");
         }
         let critical: Vec<_> = timing.rows.iter().filter(|r| r.critical).map(|r| r.name.daemon).collect();
-        assert_eq!(critical, [Daemon::Api], "api was still initialising when its edges were ready");
+        assert_eq!(critical, [Daemon::Api], "api was still initialising when its requirements were ready");
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! `wksupervisor generator`: derives drop-ins for the units from the configuration, so that an operator sets each value only once. systemd
 //! runs it at boot and at every `systemctl daemon-reload` (systemd.generator(7)). The files are in `/run` and are created anew each time.
 //!
-//! [`drop_ins`] decides. [`run`] reads the configuration and the version of systemd, and writes the files.
+//! [`drop_ins`] builds the content of the files. [`run`] reads the configuration and the version of systemd, and writes the files.
 
 use std::fs;
 use std::io;
@@ -21,7 +21,7 @@ const NEWER_VERSION: u32 = 254;
 /// File name of the drop-ins. It sorts before `override.conf` of `systemctl edit`, so the administrator's settings win.
 const NAME: &str = "50-configuration.conf";
 
-/// Path below the folder that systemd passes, and the text of the file.
+/// Path of a file, relative to the output folder that systemd passes, and its content.
 type DropIn = (String, String);
 
 /// Drop-in that depends only on the version of systemd.

@@ -25,7 +25,7 @@ use crate::outlet::Outlet;
 
 /// Pings per watchdog interval. Source: sd_watchdog_enabled(3) recommends at least two.
 const PINGS: u32 = 3;
-/// Messages queued for systemd, which reads slowly while a node sends many messages during its start.
+/// Maximum number of messages queued for systemd. During a start, the node sends them faster than systemd reads them.
 const MESSAGES_MAX: usize = 1_024;
 
 /// Text, and a descriptor that systemd is to keep.
@@ -39,7 +39,7 @@ pub async fn pings(watchdog: Option<Duration>, commands: mpsc::Sender<Command>) 
     loop {
         tick.tick().await;
         if commands.try_send(Box::new(|engine| engine.ping())).is_err() {
-            tracing::warn!("engine does not turn, no ping to systemd");
+            tracing::warn!("engine is blocked, no ping to systemd");
         }
     }
 }
@@ -56,7 +56,7 @@ impl Notifier {
     pub fn new(env: &Env) -> Self {
         let socket = env.get("NOTIFY_SOCKET").and_then(|path| {
             let connected = connect(path);
-            connected.inspect_err(|err| tracing::warn!(%err, path, "systemd cannot be told anything")).ok()
+            connected.inspect_err(|err| tracing::warn!(%err, path, "cannot connect to systemd")).ok()
         });
         let out = socket.map(|socket| Outlet::new("systemd", MESSAGES_MAX, move |message| give(&socket, &message)));
         Self { out, messages: Messages::default() }
@@ -124,7 +124,7 @@ impl Notifier {
 
     fn send(&self, text: String) {
         if self.out.as_ref().is_some_and(|out| !out.say((text, None))) {
-            tracing::warn!("systemd does not read, not told");
+            tracing::warn!("systemd does not read, notification dropped");
         }
     }
 }
@@ -190,7 +190,7 @@ mod tests {
             () = pings(Some(Duration::from_secs(3)), commands) => {}
             () = four => {}
         }
-        assert_eq!(began.elapsed(), Duration::from_secs(3), "thrice in an interval");
+        assert_eq!(began.elapsed(), Duration::from_secs(3), "three pings per interval");
     }
 
     #[test]

@@ -27,7 +27,7 @@ fn jittered(policy: &BackoffPolicy, delay: Duration, share: f64) -> Duration {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backoff {
     crashes: u32,
-    /// Crashes since the last stable time in Ready. Unlike [`Self::crashes`], it counts each crash once.
+    /// Crashes since the instance last ran stably. Each crash counts once here, while [`Self::crashes`] counts a heavy one twice.
     #[serde(default)]
     in_a_row: u32,
     last_delay: Duration,
@@ -41,11 +41,11 @@ pub struct Backoff {
 #[derive(Debug, Clone, Copy)]
 pub struct Crash {
     pub at: Time,
-    /// How long the generation was Ready. `None`: it never was.
+    /// How long the process was Ready. `None`: it never was.
     pub ready_for: Option<Duration>,
     /// Whether it was a hang or out of memory, which lengthens the pause by one more step.
     pub heavy: bool,
-    /// Random share of the jitter, -1..=1.
+    /// Random factor for the jitter, -1..=1.
     pub jitter: f64,
 }
 
@@ -77,18 +77,18 @@ impl Backoff {
         *self = Self::default();
     }
 
-    /// Start of the present crash loop. A loop begins with five crashes within a minute and ends with a stable time in Ready. Longer pauses
-    /// do not end it.
+    /// Start of the present crash loop. A loop begins with five crashes within a minute and ends when the instance has been Ready for long
+    /// enough. It does not end just because the pauses between restarts have grown.
     pub fn crash_loop(&self) -> Option<Time> {
         self.looping
     }
 
-    /// When the crash loop ends, if the generation that became ready at `ready_since` does not crash until then.
+    /// Time at which the crash loop ends, unless the process that became ready at `ready_since` crashes earlier.
     pub fn crash_loop_end(&self, ready_since: Option<Time>, policy: &BackoffPolicy) -> Option<Time> {
         self.looping.and(ready_since).map(|ready| ready + self.stable(policy))
     }
 
-    /// Resets the counters after a stable time in Ready.
+    /// Resets the counters after the instance has been Ready for long enough.
     pub fn settle(&mut self) {
         self.crashes = 0;
         self.in_a_row = 0;
@@ -105,7 +105,7 @@ impl Backoff {
         self.crashes
     }
 
-    /// Crashes since the last stable time in Ready, or since an operator asked for a start.
+    /// Crashes since the instance last ran stably, or since an operator asked for a start.
     pub fn in_a_row(&self) -> u32 {
         self.in_a_row
     }

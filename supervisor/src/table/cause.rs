@@ -1,4 +1,4 @@
-//! Reasons why a generation ended, or could not start.
+//! Reasons why the process of a daemon ended, or could not start.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -27,11 +27,11 @@ pub enum Exit {
 }
 
 impl Exit {
-    /// Exit code of a daemon that restarts because another node serves now. Not a crash.
+    /// Exit code of a daemon that restarts because another node of the cluster has taken over its work. Not a crash.
     pub const ANEW: Self = Self::Code(wk_types::Exit::Anew as i32);
 }
 
-/// Reason of a crash or failure, or why the supervisor killed the process.
+/// Reason for a crash or failure, or why the supervisor killed the process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Cause {
     /// The process ended by itself.
@@ -134,7 +134,7 @@ fn signal_name(signal: i32) -> &'static str {
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            // A signal that is the cause of a crash was not sent by the supervisor.
+            // If a signal counts as the cause of a crash, the supervisor did not send it.
             Self::Exit(Exit::Signal { signal: 9, .. }) => f.write_str("signal 9 (KILL, not ours, perhaps out of memory)"),
             Self::Exit(Exit::Signal { signal: 15, .. }) => f.write_str("signal 15 (TERM, not ours)"),
             Self::Exit(exit) => exit.fmt(f),

@@ -1,9 +1,9 @@
 //! Turns commands into operations: resolves names, handles conflicts, refuses invalid requests.
 //!
 //! An operation locks the daemons that it changes. A request that needs a locked daemon waits in one bounded queue, in the order of
-//! arrival. Exceptions: an identical request joins the running operation. A stop cancels starts, rolls and scales that are in its way (a
-//! start is rolled back). A scale and a roll of one pool run together, since both only change the desired state. A later scale of a pool
-//! replaces an earlier one.
+//! arrival. Exceptions: an identical request joins the running operation. A stop cancels conflicting starts, rolling restarts (*rolls*) and
+//! pool resizes (*scales*), and a cancelled start is rolled back. A scale and a roll of one pool run together, since both only change the
+//! desired state. A later scale of a pool replaces an earlier one.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ impl Table {
     /// Starts an operation, queues it behind conflicting ones, or joins an identical one. Returns its number.
     ///
     /// # Errors
-    /// Unknown names (exit code 4), misuse (64), another operation in the way (75).
+    /// Unknown names (exit code 4), misuse (64), a conflicting operation (75).
     pub fn begin(&mut self, now: Time, request: Request) -> Result<u64, Refusal> {
         if request.kind == Kind::Stop {
             self.outlive_waiting(&request);
@@ -110,8 +110,8 @@ impl Table {
         Ok(found)
     }
 
-    /// Joins an operation with the same idempotency key, or without a key an identical start, stop or scale. A repeated stop can shorten
-    /// the deadlines.
+    /// Joins an existing operation that has the same idempotency key, or that is an identical start, stop or scale. A repeated stop can
+    /// shorten the deadlines.
     fn join(&mut self, now: Time, request: &Request) -> Option<u64> {
         let same = |other: &Request| {
             let (new, old) = (&request.asked, &other.asked);
@@ -140,7 +140,7 @@ impl Table {
         self.withdraw(|_| true);
     }
 
-    /// Removes waiting requests that would start what is now to be stopped. The latest command wins.
+    /// Removes waiting requests that would start the daemons that this request stops, so that the latest command wins.
     fn outlive_waiting(&mut self, stop: &Request) {
         let Ok(targets) = self.resolve(&stop.asked.names) else { return };
         let locks = stop.locks(&targets);
@@ -159,7 +159,7 @@ impl Table {
         self.out.push(Action::OpEnd(id, Box::new(end)));
     }
 
-    /// Ends operations that give way to the request. Returns one that stays in its way.
+    /// Cancels the operations that this request overrides. Returns a conflicting operation that remains, if there is one.
     fn clear_conflicts(&mut self, now: Time, request: &Request, locks: &BTreeSet<Daemon>) -> Option<(u64, Kind)> {
         for op in self.ops.running().to_vec() {
             if op.locks().is_disjoint(locks) {
@@ -227,7 +227,7 @@ impl Table {
             }
             Phase::Rollback => Err(Refusal::new(Exit::Usage, format!("operation {id} is being rolled back already"))),
             Phase::Quiesce { .. } | Phase::Drain { .. } => {
-                Err(Refusal::new(Exit::Usage, format!("operation {id} ends processes already; `wkctl start` brings them back")))
+                Err(Refusal::new(Exit::Usage, format!("operation {id} is already stopping processes; `wkctl start` brings them back")))
             }
         }
         .inspect(|_| tracing::debug!(?now, id, by, "operation cancelled"))
@@ -295,7 +295,7 @@ impl Table {
         Ok(())
     }
 
-    /// Changes the number of wanted slots. Returns the new instances. Buckets move to them when they are ready ([`super::shares`]).
+    /// Changes the number of wanted slots. Returns the new instances. They get their part of the pool's work when they are ready ([`super::shares`]).
     pub(super) fn rescale(&mut self, daemon: Daemon, slots: u16) -> BTreeSet<InstanceName> {
         let down = self.instances.keys().filter(|n| n.daemon == daemon).all(|n| self.stopped.contains(n));
         self.slots.insert(daemon, slots);

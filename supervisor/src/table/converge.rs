@@ -1,4 +1,4 @@
-//! Compares desired and actual state, and spawns, activates, drains or admits instances.
+//! Compares desired and actual state. Then spawns, activates or drains instances, or lets them admit clients.
 
 use wk_node::rules;
 use wk_types::{Daemon, InstanceName};
@@ -11,9 +11,9 @@ use crate::table::backoff::Time;
 struct Room {
     /// Number of slots that may have a process.
     slots: u16,
-    /// Whether every requirement is ready.
+    /// Whether all daemons that this one requires are ready.
     open: bool,
-    /// Whether no daemon that is still shutting down requires this one.
+    /// Whether this daemon may stop. False while a daemon that requires it is still shutting down.
     free: bool,
 }
 
@@ -72,8 +72,8 @@ impl Table {
     }
 
     /// Whether the instance may be spawned now. Without a limit on parallel starts, all instances are spawned at once and activated when
-    /// their requirements are ready. With a limit, an instance is spawned only when its requirements are ready, so that it does not take up
-    /// a place while it waits.
+    /// their requirements are ready. With a limit, an instance is spawned only when its requirements are ready, so that a waiting instance
+    /// does not count against the limit.
     fn has_its_turn(&self, room: Room) -> bool {
         let coming = |i: &&Instance| match &i.run {
             Some(run) => run.ending.is_none() && run.times.ready.is_none(),
@@ -103,7 +103,7 @@ impl Table {
         self.spec.daemons.keys().any(|d| self.spec.depends(*d, daemon) && self.leaving(*d))
     }
 
-    /// Whether an unwanted process of this daemon still exists. One that the kernel does not end is ignored, so that it does not block the
+    /// Whether an unwanted process of this daemon still exists. A process that survives SIGKILL is ignored, so that it does not block the
     /// others for ever.
     fn leaving(&self, daemon: Daemon) -> bool {
         let slots = self.room(daemon);
@@ -127,8 +127,8 @@ impl Table {
         }
     }
 
-    /// Whether the requirements of a daemon are ready. Before the first admission, all wanted slots of a requirement must be ready. Later
-    /// any slot is enough, so that one slot in a crash loop does not keep other daemons from coming back.
+    /// Whether the requirements of a daemon are ready. Until clients are admitted, all wanted slots of a required daemon must be ready.
+    /// After that, one ready slot is enough, so that one slot in a crash loop does not keep other daemons from coming back.
     pub(super) fn requires_ready(&self, daemon: Daemon) -> bool {
         rules::may_activate(self.spec.requires(daemon), |d| self.readiness(d), self.admitted)
     }
@@ -144,7 +144,8 @@ impl Table {
         rules::complete(required, |d| self.readiness(d))
     }
 
-    /// Admits clients when all required daemons are ready for the first time, and also each generation that starts after that.
+    /// Admits clients when all required daemons are ready for the first time. Processes that start later are told to admit clients as soon
+    /// as they are ready.
     pub(super) fn admit(&mut self) {
         if self.ops.leave() {
             return;

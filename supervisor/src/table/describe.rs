@@ -13,7 +13,7 @@ use crate::observe::timing::Timing;
 use crate::spec::Spec;
 use crate::table::backoff::Time;
 
-/// Missing requirements that are listed by name.
+/// Maximum number of missing requirements that a message names.
 const AWAY_SHOWN: usize = 3;
 
 /// An instance as shown to callers.
@@ -24,7 +24,7 @@ pub struct InstanceView {
     /// Process id. 0: no process.
     pub pid: u32,
     pub generation: u64,
-    /// Random identity of the present or last generation.
+    /// Random identity of the current or last process.
     pub incarnation: u64,
     /// Time since the spawn.
     pub up: Duration,
@@ -40,7 +40,7 @@ pub struct InstanceView {
     pub wanted: bool,
     /// Whether an earlier supervisor started the process.
     pub adopted: bool,
-    /// Whether an operator holds it.
+    /// Whether an operator has put it on hold (`wkctl hold`).
     pub held: bool,
     /// How the last generation ended.
     pub last_end: Option<LastEnd>,
@@ -60,7 +60,7 @@ pub struct InstanceView {
 pub enum Overall {
     /// Nothing runs, and nothing is wanted.
     Down,
-    /// On the way to the first admission.
+    /// The node is starting and does not admit clients yet.
     Starting,
     /// All wanted instances are Ready, and they include all daemons that clients need.
     Ready,
@@ -86,8 +86,8 @@ impl Table {
         self.admitted
     }
 
-    /// Whether the last generation is not to blame for its end: it was killed or stopped from outside, ran out of memory, or was killed at
-    /// the deadline of a stop.
+    /// Whether the last process ended through no fault of its own: it was killed or stopped from outside, ran out of memory, or was killed
+    /// at the deadline of a stop.
     pub fn was_killed(&self, name: InstanceName) -> bool {
         self.instances.get(&name).and_then(|i| i.last_end).is_some_and(|end| end.killed)
     }
@@ -208,7 +208,7 @@ impl Table {
         }
     }
 
-    /// Whether a running daemon lacks a requirement. It keeps running and is called degraded (`docs/faults.md`, rows 75 and 76).
+    /// Whether a running daemon lacks a requirement. It keeps running and is shown as degraded (`docs/faults.md`, rows 75 and 76).
     fn lacks(&self, name: InstanceName, run: &Run) -> bool {
         run.times.ready.is_some() && !self.requires_ready(name.daemon)
     }
@@ -247,7 +247,7 @@ impl Table {
                 let flag = if instance.backoff.crash_loop().is_some() { "; crash loop" } else { "" };
                 format!("{}; next try in {wait:.1} s{flag}", instance.ended_for(cause))
             }
-            Rest::Exited => "exit 0; its policy (restart) leaves it so, `wkctl start` starts it".into(),
+            Rest::Exited => "exit 0; its restart policy does not restart it, `wkctl start` starts it".into(),
             Rest::Failed(cause) => format!("{}; not restarted, `wkctl start` tries again", instance.ended_for(cause)),
         }
     }
@@ -287,8 +287,7 @@ impl Table {
         }
     }
 
-    /// Reason of a degraded state, with the missing requirements. A daemon may be unable to work because of them, or may go on without
-    /// them.
+    /// Reason for a degraded state, with the required daemons that are missing. `serving`: the daemon still works without them.
     fn why_degraded(&self, now: Time, name: InstanceName, serving: bool) -> String {
         let away = self.missing(now, name).filter(|i| self.in_slots(i.name)).take(AWAY_SHOWN);
         let list: Vec<String> = away.map(|i| format!("{} is {}", i.name, state_name(self.state(now, i).into()))).collect();
@@ -312,13 +311,13 @@ impl Table {
         }
     }
 
-    /// Chain of causes, from an instance down to the one at fault, each with its reason.
+    /// Chain of causes: this instance, the one that it waits for, and so on to the root cause.
     #[must_use]
     pub fn chain(&self, now: Time, name: InstanceName) -> Vec<InstanceView> {
         let mut chain: Vec<InstanceView> = self.view(now, name).into_iter().collect();
         while let Some(last) = chain.last().filter(|v| matches!(v.state, State::Waiting | State::Blocked | State::Degraded)) {
             let missing: Vec<InstanceName> = self.missing(now, last.name).map(|i| i.name).collect();
-            // A failed requirement explains more than one that itself waits.
+            // Prefer a required daemon that has failed to one that is only waiting.
             let worst = missing.into_iter().filter_map(|n| self.view(now, n)).max_by_key(|v| severity(v.state));
             match worst.filter(|v| chain.iter().all(|c| c.name != v.name)) {
                 Some(view) => chain.push(view),
@@ -333,7 +332,7 @@ impl Table {
         let socket = &socket;
         let shown = |i: &&Instance| i.generation > 0 && (i.run.is_some() || self.wanted(i.name));
         let rows = self.instances.values().filter(shown).flat_map(|i| {
-            // Other daemons see a degraded instance that is itself ready as Ready. The missing requirement has its own row.
+            // Publish an instance as Ready if it is degraded only because a required daemon is missing. That daemon has its own row.
             let state = match self.state(now, i) {
                 State::Degraded if i.ready() => State::Ready,
                 state => state,

@@ -1,12 +1,12 @@
-//! Ends crash loops: by a stable time in Ready, or by ending the whole node if the policy of the daemon demands it (`docs/supervisor.md` §3). By
-//! default it does not.
+//! Ends crash loops. A loop is over when the instance has been Ready for long enough. If a loop lasts too long, the policy of the daemon
+//! can stop the whole node (`docs/supervisor.md` §3). This is off by default.
 
 use super::{Action, Instance, Table};
 use crate::table::backoff::Time;
 
 impl Table {
-    /// Ends the crash loop of instances that were ready for long enough. Orders the end of the node only once; the program that started the
-    /// supervisor decides whether to start it again.
+    /// Ends the crash loop of instances that were ready for long enough. If a loop has lasted too long, requests a stop of the node, only
+    /// once. The program that started the supervisor decides whether to start it again.
     pub(super) fn loops(&mut self, now: Time) {
         for instance in self.instances.values_mut().filter(|i| i.crash_loop_end(&self.spec).is_some_and(|at| at <= now)) {
             instance.backoff.settle();
@@ -27,7 +27,7 @@ impl Table {
         ends.chain(escalations).min()
     }
 
-    /// When the crash loop of an instance has lasted too long. `None` if the instance is held or not wanted.
+    /// Time at which the crash loop of an instance stops the node. `None` if the instance is on hold or should not run.
     fn escalation(&self, instance: &Instance) -> Option<Time> {
         let after = self.spec.daemons.get(&instance.name.daemon)?.policy.escalate_after?;
         let counts = self.wanted(instance.name) && !self.held.contains(&instance.name) && !self.ops.leave();

@@ -1,5 +1,5 @@
-//! Exchanges the program inside a process, for daemons that can hand over their clients. In a roll this replaces the start of a new
-//! generation.
+//! Exchanges the program inside a process, for daemons that can hand over their clients. A rolling restart (*roll*) does this instead of
+//! starting a new process.
 
 use std::collections::BTreeMap;
 
@@ -13,14 +13,14 @@ use crate::table::backoff::Time;
 /// Progress of the exchange of a generation's program.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Exchange {
-    /// The exchange was ordered, and has no result yet.
+    /// The exchange was requested, and has no result yet.
     Ordered {
-        /// Another operation has ordered the exchange again in the meantime. The result of the first order does not count for the second.
+        /// Another operation has requested an exchange in the meantime. It needs a second exchange after this one.
         again: bool,
     },
     /// The new program has served since this time.
     Done(Time),
-    /// The old program goes on, for this reason.
+    /// The exchange failed for this reason, and the old program keeps running.
     Failed(String),
 }
 
@@ -42,8 +42,8 @@ impl Table {
         self.end(now, name, None, if op.request.asked.now { EndStep::Kill } else { EndStep::Term });
     }
 
-    /// Reason why clients will have to connect again. `None`: they stay, unless the new program cannot take them over. `config`: present
-    /// values by key.
+    /// Reason why clients will have to connect again. `None`: they stay connected, unless the new program cannot take them over. `config`:
+    /// current configuration values by key.
     pub(crate) fn disconnects(&self, request: &Request, config: &BTreeMap<String, String>) -> Option<&'static str> {
         let targets = self.validate(request).ok().filter(|_| matches!(request.kind, Kind::Restart | Kind::Roll))?;
         let gateway = targets.iter().find(|name| name.daemon == Daemon::Gateway)?;
@@ -51,9 +51,9 @@ impl Table {
         let kept = |line: &String| line.split_once('=').is_none_or(|(key, value)| config.get(key).is_none_or(|now| now == value));
         match () {
             () if request.restarts_together() => Some("the gateway stops with others"),
-            () if request.asked.now || request.asked.fast => Some("--fast and --now do not wait for a program that takes them over"),
+            () if request.asked.now || request.asked.fast => Some("--fast and --now do not wait for a handover"),
             () if !means.hands_over => Some("the program of the gateway cannot hand them over"),
-            () if !means.lasting.iter().all(kept) => Some("only a new process gets other addresses and limits"),
+            () if !means.lasting.iter().all(kept) => Some("changed addresses and limits need a new process"),
             () => None,
         }
     }
@@ -69,7 +69,7 @@ impl Table {
             }
             Exchanged::Done { text, reads } => {
                 (run.exchange, run.reads) = (Some(Exchange::Done(now)), Some(reads));
-                self.note(name, false, format!("another program goes on in its process: {text}"));
+                self.note(name, false, format!("the new program runs in the same process: {text}"));
             }
             Exchanged::Failed(why) => run.exchange = Some(Exchange::Failed(why)),
             Exchanged::Restart(why) => {
@@ -90,7 +90,7 @@ impl Instance {
         Turn { old: turn.old - u64::from(done), ..turn }
     }
 
-    /// Time since when the present program is ready.
+    /// Time at which the current program became ready.
     pub(super) fn ready_since(&self) -> Option<Time> {
         let run = self.run.as_ref().filter(|run| run.ready())?;
         match run.exchange {

@@ -1,4 +1,4 @@
-//! Applies facts about one generation to the table.
+//! Updates the table with facts about a daemon's process, such as its start, health checks and exit.
 
 use std::time::Duration;
 
@@ -87,7 +87,7 @@ impl Table {
         }
     }
 
-    /// Shortens the time for writing a core, because another daemon waits for this one.
+    /// Shortens the time for writing a core dump, because another daemon waits for this one.
     fn abort_soon(&mut self, now: Time, name: InstanceName) {
         let run = self.instances.get_mut(&name).and_then(|i| i.run.as_mut());
         if let Some(ending) = run.and_then(|r| r.ending.as_mut()).filter(|e| e.step == EndStep::Abort) {
@@ -95,7 +95,7 @@ impl Table {
         }
     }
 
-    /// Handles a report that a link makes no progress. Probes the instance, unless the report is about an earlier process.
+    /// Handles a report that a connection to this instance makes no progress. Probes the instance, unless the report is about an earlier process.
     pub fn stall(&mut self, name: InstanceName, incarnation: u64) {
         let name = InstanceName { daemon: self.spec.host(name.daemon), ..name };
         if self.instances.get(&name).and_then(|i| i.run.as_ref()).is_some_and(|r| r.incarnation == incarnation) {
@@ -117,7 +117,7 @@ impl Table {
         let Some(run) = instance.run.take() else { return };
         let generation = instance.generation;
         let planned = run.ending.as_ref().is_some_and(|e| e.cause.is_none());
-        // If the supervisor ended a process for a cause, the process itself was at fault, unless it was stopped from outside.
+        // If the supervisor ended a process because of a fault, blame the process, unless someone had sent it SIGSTOP.
         let killed = match &run.ending {
             Some(Ending { cause: Some(_), .. }) => run.stopped,
             _ => matches!(exit, Exit::OutOfMemory | Exit::Signal { signal: 9, .. }),
@@ -138,8 +138,8 @@ impl Table {
                 self.out.push(Action::Measured(name, Measure::Stopped(took)));
                 self.note(name, outcome != Outcome::Clean, format!("stopped ({exit})"));
             }
-            // A daemon that restarts because another node serves now has not crashed. But if it was ready only for a moment, count a crash,
-            // because such restarts could repeat without end.
+            // A daemon that restarts because another node has taken over its work has not crashed. But if it was ready only for a moment,
+            // count a crash, because such restarts could repeat without end.
             None if exit == Exit::ANEW && run.times.ready.is_some_and(|at| now >= at + MIN_READY) => {
                 self.note(name, false, exit.to_string())
             }
@@ -161,7 +161,7 @@ impl Table {
             if let Some(instance) = self.instances.get_mut(&name) {
                 instance.rest = Rest::Exited;
             }
-            self.note(name, false, format!("{cause}; left so by its policy (restart)"));
+            self.note(name, false, format!("{cause}; its restart policy does not restart it"));
             return self.observe_one(now, name);
         }
         let (jitter, policy) = (self.restarts.jitter(), self.spec.policy(name.daemon).backoff);

@@ -1,4 +1,4 @@
-//! One slot of a daemon, and the generation that runs in it.
+//! State of one instance (a numbered slot of a daemon) and of its process. Each start of the process is a new *generation*.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::spec::Spec;
 use crate::table::backoff::{Backoff, Time};
 use crate::table::cause::{Cause, Exit};
 
-/// How well a state explains why others wait. Higher is better.
+/// Rank of a state. The higher it is, the more likely an instance in this state is the root cause of a problem.
 pub fn severity(state: State) -> u8 {
     match state {
         State::Ready => 0,
@@ -32,7 +32,7 @@ pub fn severity(state: State) -> u8 {
 pub enum EndStep {
     /// SIGTERM, to drain.
     Term,
-    /// SIGABRT, to get a core.
+    /// SIGABRT, to get a core dump.
     Abort,
     /// SIGKILL to the process group.
     Kill,
@@ -94,33 +94,33 @@ pub struct Run {
     pub unconfirmed: Option<Time>,
     /// Whether processes that it had started were still alive after its end.
     pub left_behind: bool,
-    /// Work measured while a deadline runs.
+    /// CPU and I/O progress, measured while a start or stop deadline applies.
     pub progress: Progress,
-    /// The kernel sends it a SIGTERM when the supervisor that started it dies.
+    /// Whether the kernel sends it SIGTERM when the supervisor that started it dies.
     #[serde(default)]
     pub bound: bool,
     /// Fingerprint of the configuration that it has read. `None`: not known.
     #[serde(default)]
     pub reads: Option<u64>,
-    /// Since when it has reported that it cannot take work, if its policy allows a restart for that.
+    /// Time at which it began to report that it cannot take work. Only set if its policy restarts it for that (`unreadyRestart`).
     #[serde(default)]
     pub unready: Option<Time>,
-    /// Since when it has reported that it cannot take work, after it had been ready.
+    /// Time at which it stopped being ready, if it had been ready before.
     #[serde(default)]
     pub lost: Option<Time>,
-    /// Condition outside this machine that its start waits for, as text. Empty: none. A start that waits has no deadline.
+    /// External condition that the starting daemon waits for, as text. Empty: none. The start has no deadline during this wait.
     #[serde(default)]
     pub waits: String,
-    /// When this wait was last reported, or ended. From then on the start has its full timeout again.
+    /// Time at which this wait was last reported or ended. The start timeout counts from this time.
     #[serde(default)]
     pub waited: Option<Time>,
-    /// How the daemon works. It reports this again to the next supervisor.
+    /// The daemon's reply to `Activate`. Not saved, because the next supervisor asks again.
     #[serde(skip)]
     pub means: ActivateReply,
     /// Exchange of the program inside this process.
     #[serde(skip)]
     pub exchange: Option<Exchange>,
-    /// Highest epoch of the node table that it has acknowledged. It reports this again to the next supervisor.
+    /// Highest epoch of the node table that it has acknowledged. Not saved, because the daemon reports it again to the next supervisor.
     #[serde(skip)]
     pub acked: u64,
 }
@@ -195,13 +195,13 @@ pub struct LastEnd {
     /// Whether the supervisor had ended it.
     #[serde(default)]
     pub planned: bool,
-    /// Whether the process was not to blame for its end.
+    /// Whether the process ended through no fault of its own, for example by SIGKILL from outside.
     #[serde(default)]
     pub killed: bool,
 }
 
 impl LastEnd {
-    /// The end as text. A signal that the supervisor did not send is marked.
+    /// Describes how the process ended. The text says if a signal did not come from the supervisor.
     pub fn text(&self) -> String {
         if self.planned { self.exit.to_string() } else { Cause::Exit(self.exit).to_string() }
     }
@@ -224,7 +224,7 @@ pub struct Instance {
     pub killed: Option<(u64, Duration)>,
     /// Crashes before Ready during the present start operation.
     pub start_crashes: u32,
-    /// Crashes since the supervisor started.
+    /// Crashes since the supervisor started, or since `wkctl reset`.
     pub restarts: u32,
     /// Time of the last crash.
     pub last_restart: Option<Time>,
@@ -233,7 +233,7 @@ pub struct Instance {
     /// State that was last reported. Not saved.
     #[serde(skip, default = "down")]
     pub seen: State,
-    /// Random identity of the last generation, for the node table while nothing runs.
+    /// Random identity of the last process. The node table shows it while no process runs.
     pub last_incarnation: u64,
 }
 

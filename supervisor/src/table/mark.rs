@@ -10,8 +10,8 @@ use crate::spec::Spec;
 use crate::table::backoff::Time;
 
 impl Table {
-    /// Leaves the named instances alone from now on: no restart after their end, no kill for a hang, no part in rolls. Returns these
-    /// instances.
+    /// Puts the named instances on hold: they are not restarted when they end, not killed when they hang, and skipped by rolling restarts.
+    /// Returns these instances.
     ///
     /// # Errors
     /// Unknown names (exit code 4).
@@ -30,7 +30,7 @@ impl Table {
         Ok(found.into_iter().filter(|n| self.held.remove(n)).collect())
     }
 
-    /// Resets crashes. Instances that wait for a restart, or were given up, are started at once.
+    /// Resets the crash history. Instances that wait for a restart, or have failed permanently, are started at once.
     ///
     /// # Errors
     /// Unknown names (exit code 4).
@@ -53,7 +53,7 @@ impl Table {
     /// Checks that each of these instances would be restarted if it was killed now.
     ///
     /// # Errors
-    /// One is held, or an operation changes it (exit code 75).
+    /// An instance is on hold, or an operation is changing it (exit code 75).
     pub fn come_back(&self, names: &BTreeSet<InstanceName>) -> Result<(), Refusal> {
         let refuse = |why| Err(Refusal::new(Exit::Temporary, why));
         if let Some(name) = names.iter().find(|name| self.held.contains(name)) {
@@ -65,7 +65,7 @@ impl Table {
         }
     }
 
-    /// Prepares for the kill of a running generation by an operator: the next one is started after `back_after`, and no crash is counted.
+    /// Records that an operator kills this process. The next process starts after `back_after`, and the backoff does not grow.
     pub fn kill(&mut self, name: InstanceName, back_after: Duration) {
         if let Some(instance) = self.instances.get_mut(&name) {
             instance.killed = Some((instance.generation, back_after));
@@ -109,7 +109,7 @@ impl Table {
         self.slots.iter().filter_map(differs).collect()
     }
 
-    /// Instances that an operator holds.
+    /// Instances that an operator has put on hold.
     pub fn held(&self) -> impl Iterator<Item = InstanceName> + '_ {
         self.held.iter().copied()
     }

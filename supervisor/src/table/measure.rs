@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::Times;
 use crate::table::cause::Cause;
 
-/// A measurement about one generation.
+/// A measurement about one process (generation) of a daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Measure {
     /// A new generation starts after a crash with this cause.

@@ -16,7 +16,7 @@ impl Table {
         }
     }
 
-    /// Reports one instance now, before the next step hides its state.
+    /// Reports one instance now, before the next step changes its state again.
     pub(super) fn observe_one(&mut self, now: Time, name: InstanceName) {
         let Some(instance) = self.instances.get(&name) else { return };
         let (from, to) = (instance.seen, self.state(now, instance));
@@ -31,7 +31,7 @@ impl Table {
         self.out.push(moved(name, generation, [from, to], cause, text));
     }
 
-    /// Reports that a slot was removed, and its instance with it.
+    /// Reports that an instance is gone because its slot was removed.
     pub(super) fn removed(&mut self, name: InstanceName, generation: u64, from: State) {
         if from != State::Down {
             self.out.push(moved(name, generation, [from, State::Down], Cause::Scale, "slot removed".into()));

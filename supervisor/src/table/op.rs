@@ -1,5 +1,5 @@
 //! Operations: start, stop, restart, roll, scale. They continue when their callers disconnect. Operations on different daemons run in
-//! parallel, others wait for each other ([`super::command`]).
+//! parallel. Operations on the same daemon wait for each other ([`super::command`]).
 
 use std::collections::BTreeSet;
 
@@ -125,7 +125,7 @@ impl Table {
         self.instances.values().any(|i| i.run.as_ref().is_some_and(|r| r.admitted))
     }
 
-    /// First phase of a stop: a quiesce if the leaving daemons serve clients.
+    /// First phase of a stop. If the whole node stops while it serves clients, it first quiesces: it finishes the accepted work.
     fn leave_phase(&self, now: Time, request: &Request) -> Phase {
         let then_start = request.kind == Kind::Restart;
         if request.full() && self.serving() && !request.asked.now {
@@ -136,8 +136,7 @@ impl Table {
         }
     }
 
-    /// Records the latest count of work under way. `done`: nothing is left to wait for. Daemons that are already going down are not
-    /// counted.
+    /// Records the latest count of work in flight. `done`: nothing is left to wait for. Daemons that are already going down are not counted.
     pub fn quiesced(&mut self, now: Time, op: u64, report: Report, done: bool) {
         let Some(running) = self.ops.get_mut(op) else { return };
         if let Phase::Quiesce { until, .. } = &mut running.phase {
@@ -183,7 +182,7 @@ impl Table {
         }
     }
 
-    /// When [`Self::hurry_late`] applies to an operation.
+    /// Time at which [`Self::hurry_late`] shortens the deadlines of an operation.
     pub(super) fn late_at(&self, op: &Op) -> Option<Time> {
         let patient = op.quiescing() && !op.request.asked.fast && !op.request.asked.now;
         patient.then(|| op.began + self.spec.stop_timeout)
@@ -239,7 +238,8 @@ impl Table {
         self.instances.get(&name).is_some_and(Instance::live)
     }
 
-    /// Names of targets that the kernel does not end. They must not block other operations forever. `None`: other targets are still alive.
+    /// Returns `Some` when all targets have ended, except those that survive SIGKILL. It lists their names. The operation does not wait for
+    /// them, because it would block other operations forever.
     fn gone(&self, op: &Op) -> Option<Vec<String>> {
         op.targets.iter().filter(|n| self.live(**n)).map(|n| self.stuck(*n).then(|| n.to_string())).collect()
     }
@@ -290,7 +290,7 @@ impl Table {
         let exited: Vec<InstanceName> = op.targets.iter().filter(|n| self.has_exited(**n)).copied().collect();
         let over: Vec<InstanceName> = failed.iter().map(|(n, _)| *n).chain(exited.iter().copied()).collect();
         let settled = |n: &InstanceName| {
-            // Do not wait for an instance that was scaled away or is held meanwhile.
+            // Do not wait for an instance that was removed by a scale or put on hold in the meantime.
             let waits = self.wanted(*n) && !self.held.contains(n);
             !waits || ready(n) || over.iter().any(|f| f == n || self.spec.depends(n.daemon, f.daemon))
         };
@@ -321,7 +321,7 @@ impl Table {
             None if exited.is_empty() => self.close_op(op.id, Exit::Done, "ready".into()),
             None => {
                 let names: Vec<String> = exited.iter().map(ToString::to_string).collect();
-                self.close_op(op.id, Exit::Done, format!("started; ended with 0 and left so by policy: {}", names.join(", ")));
+                self.close_op(op.id, Exit::Done, format!("started; exited with 0 and not restarted by policy: {}", names.join(", ")));
             }
             Some((name, text)) => self.close_op(op.id, Exit::Incomplete, format!("{name} failed: {text}")),
         }

@@ -50,7 +50,7 @@ impl Operations {
         &self.waiting
     }
 
-    /// Whether none is running or waiting.
+    /// Whether no operation is running or waiting.
     pub(super) fn is_empty(&self) -> bool {
         self.running.is_empty() && self.waiting.is_empty()
     }
@@ -90,7 +90,7 @@ impl Operations {
         Some(self.running.remove(index))
     }
 
-    /// Finds an operation that has to end, or an earlier waiting request that has to start, before a request of this kind can start.
+    /// Finds what blocks a request of this kind: a conflicting operation that is running, or an earlier request that still waits.
     pub(super) fn in_the_way(&self, kind: Kind, locks: &BTreeSet<Daemon>) -> Option<(u64, Kind)> {
         let running = self.running.iter().find(|op| blocks(op, kind) && !op.locks().is_disjoint(locks)).map(|op| (op.id, op.kind()));
         running.or_else(|| self.waiting.iter().find(|w| !w.locks.is_disjoint(locks)).map(|w| (w.id, w.request.kind)))
@@ -103,7 +103,7 @@ impl Operations {
         id
     }
 
-    /// Removes the first waiting request that has nothing in its way any more.
+    /// Removes the first waiting request that is no longer blocked.
     pub(super) fn take_free(&mut self) -> Option<Waiting> {
         let mut before: BTreeSet<Daemon> = BTreeSet::new();
         let is_free = |next: &Waiting| {

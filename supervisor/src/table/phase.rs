@@ -17,7 +17,7 @@ pub(super) enum Phase {
     Scale,
 }
 
-/// An instance that is being replaced by a new generation.
+/// An instance whose process is being replaced by a new one, the next *generation*.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Turn {
     pub(super) name: InstanceName,
@@ -25,7 +25,7 @@ pub(super) struct Turn {
     pub(super) old: u64,
 }
 
-/// Progress of a roll or partial restart.
+/// Progress of a rolling restart (*roll*), or of a restart of single daemons.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Roll {
     pub(super) queue: VecDeque<InstanceName>,
@@ -42,7 +42,7 @@ pub(super) struct Roll {
     pub(super) surge: Surge,
     /// Exit code after a failure.
     pub(super) failure: Exit,
-    /// Earliest time at which one of the current instances has been Ready for long enough.
+    /// Earliest time at which an instance in `current` will have been Ready for `min_ready`.
     pub(super) deadline: Option<Time>,
 }
 
@@ -58,7 +58,7 @@ impl Roll {
     }
 }
 
-/// Slots that a roll has added.
+/// Extra slots that a roll adds to a pool for its duration (`--surge`).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Surge {
     /// Number of slots to add. 0: none.

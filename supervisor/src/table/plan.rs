@@ -1,4 +1,4 @@
-//! Dry runs: the steps of an operation in order, with times estimated from the last starts. Changes nothing.
+//! Plans dry runs: lists the steps of an operation in order, with times estimated from the last starts. Changes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -84,7 +84,7 @@ impl Table {
         }
         let mut plan = PlanReply::default();
         let spawned = targets.iter().filter(|n| !self.instances.get(n).is_some_and(Instance::live)).copied();
-        plan.steps.push(step(Some(began), format!("{SPAWN}{}", list(spawned)), "no process needs another one to come up"));
+        plan.steps.push(step(Some(began), format!("{SPAWN}{}", list(spawned)), "processes can be spawned in any order"));
         let mut ready: BTreeMap<Daemon, Option<Duration>> = BTreeMap::new();
         let mut decided: BTreeMap<Daemon, Daemon> = BTreeMap::new();
         let mut left: BTreeSet<Daemon> = targets.iter().map(|n| n.daemon).collect();
@@ -144,7 +144,7 @@ impl Table {
                 left.iter().filter(|n| left.iter().all(|l| !self.spec.depends(l.daemon, n.daemon))).copied().collect();
             let time = wave.iter().filter_map(|n| self.spec.daemons.get(&n.daemon)).map(|s| s.term_deadline).max().unwrap_or(TERM_DEADLINE);
             let time = if request.asked.fast { FAST_DEADLINE } else { time };
-            let because = if before.is_empty() { "nothing else that stays needs it".to_owned() } else { format!("{before} gone") };
+            let because = if before.is_empty() { "no running daemon requires it".to_owned() } else { format!("{before} gone") };
             let bound = if request.asked.now { "killed at once".to_owned() } else { format!("killed after {} s", time.as_secs()) };
             before = list(wave.iter().copied());
             plan.steps.push(step(Some(at), format!("stop {before}"), format!("{because}; {bound}")));
@@ -152,7 +152,7 @@ impl Table {
             left.retain(|n| !wave.contains(n));
         }
         if plan.steps.is_empty() {
-            plan.summary = "nothing of that runs".into();
+            plan.summary = "none of these is running".into();
         }
         plan
     }
@@ -164,7 +164,7 @@ impl Table {
         let at = Some(Duration::ZERO);
         let deal = |at, who: &str| {
             let held = "new work is held back, the old owners finish, the new ones go on";
-            let because = format!("{who} ready; three steps, each when all processes have met the one before");
+            let because = format!("{who} ready; three steps, each acknowledged by all processes");
             step(at, format!("deal the buckets of {daemon} to {slots} slots: {held}"), because)
         };
         if slots > now {

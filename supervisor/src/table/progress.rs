@@ -1,8 +1,8 @@
 //! Extends deadlines of daemons that make progress: a start that replays a log, a store that flushes (`docs/faults.md`, rows 10 and 23).
 //!
-//! The kernel measures progress: CPU time, bytes read and written, threads that wait for a disk. So a daemon need not report anything, and
-//! a daemon that hangs shows no progress. Waiting for other machines is not progress. A daemon has to report such a wait, and then its
-//! start has no deadline. If it hangs during the wait, it fails its liveness checks.
+//! The kernel measures progress: CPU time, bytes read and written, threads that wait for a disk. So a daemon need not report its progress,
+//! and a daemon that hangs shows none. Waiting for other machines is not progress. A daemon has to report such a wait, and then its start
+//! has no deadline. If it hangs during the wait, it fails its liveness checks.
 
 use std::time::Duration;
 
@@ -43,7 +43,8 @@ impl Table {
         self.spec.daemons.get(&name.daemon).and_then(|d| d.hard_stop)
     }
 
-    /// Records what the start of an instance waits for. The first reason is reported at once, later changes only from time to time.
+    /// Records what the start of an instance waits for. The first reason is reported at once. Later changes are reported at most every
+    /// [`WAITS_TOLD_EVERY`].
     pub(super) fn waits(&mut self, now: Time, name: InstanceName, why: String) {
         let Some(run) = self.instances.get_mut(&name).and_then(|i| i.run.as_mut()) else { return };
         let again = run.waited.is_none_or(|at| now >= at + WAITS_TOLD_EVERY);
@@ -86,7 +87,7 @@ impl Table {
 }
 
 impl Run {
-    /// When a start counts as stuck. `None`: it waits for its requirements or for another machine, or the daemon was already ready.
+    /// Time at which the start times out. `None`: the daemon waits for required daemons or another machine, or was already ready.
     pub fn start_deadline(&self, timeout: Duration) -> Option<Time> {
         let first = self.first_start_deadline(timeout)?;
         Some(self.progress.extended.map_or(first, |extended| first.max(extended)))

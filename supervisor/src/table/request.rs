@@ -18,9 +18,9 @@ pub enum Kind {
     Start,
     /// Stop the named instances.
     Stop,
-    /// Start new generations, one after another, or all at once when no names are given.
+    /// Restart the named instances one after another. Without names, stop the whole node and start it again.
     Restart,
-    /// Start new generations, a few at a time. Each must prove itself before the next.
+    /// Rolling restart: replace a few processes at a time. Each new one must stay ready for a while before the next is replaced.
     Roll,
     /// Change the number of slots.
     Scale(Daemon, u16),
@@ -36,7 +36,8 @@ impl Kind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
     pub kind: Kind,
-    /// Names and options. No names: the whole node. A request with the idempotency key of an earlier operation joins it.
+    /// Names and options. Without names, the request is for the whole node. If an earlier operation has the same idempotency key, the
+    /// request joins that operation.
     pub asked: pb::OpRequest,
 }
 
@@ -51,7 +52,7 @@ impl Request {
         if max_unavailable > 0 { max_unavailable as usize } else { surge.max(1) as usize }
     }
 
-    /// How long a new generation must be ready before the next one starts.
+    /// How long a new process must be ready before the next instance is replaced.
     pub fn min_ready(&self) -> Duration {
         if self.asked.min_ready_ms == 0 { MIN_READY } else { Duration::from_millis(self.asked.min_ready_ms) }
     }
@@ -122,7 +123,7 @@ pub struct End {
     pub timing: Option<Timing>,
     /// Rows of a stop or rollback, in order.
     pub stops: Vec<pb::StopRow>,
-    /// Work under way at the last count. `None`: it was not counted.
+    /// Work in flight at the last count. `None`: it was not counted.
     pub report: Option<Report>,
     /// Instance that made a start fail.
     pub failed: Option<InstanceName>,

@@ -1,4 +1,4 @@
-//! Restarts of crashed instances, counted for the whole node.
+//! Limits the rate of restarts after crashes, for the whole node.
 
 use std::collections::VecDeque;
 
@@ -9,9 +9,9 @@ use crate::table::backoff::Time;
 pub(super) struct Restarts {
     /// Times of the last restarts. Without a limit, an event that kills every worker would cause endless restarts of all of them.
     taken: VecDeque<Time>,
-    /// State of the random numbers.
+    /// State of the random number generator.
     random: u64,
-    /// Whether the end of the node was already ordered because of a crash loop.
+    /// Whether a stop of the node was already requested because of a crash loop.
     escalated: bool,
 }
 
@@ -20,7 +20,7 @@ impl Restarts {
         Self { taken: VecDeque::new(), random: seed | 1, escalated: false }
     }
 
-    /// Counts a restart. `Err`: [`RESTART_BUCKET`] restarts lie within the last [`RESTART_WINDOW`], and the next one is possible at this time.
+    /// Counts a restart. After [`RESTART_BUCKET`] restarts within [`RESTART_WINDOW`], returns `Err` with the time at which the next one is allowed.
     pub(super) fn take(&mut self, now: Time) -> Result<(), Time> {
         while self.taken.front().is_some_and(|at| now.saturating_sub(*at) >= RESTART_WINDOW) {
             self.taken.pop_front();
@@ -42,7 +42,8 @@ impl Restarts {
         f64::from(u32::try_from(self.random >> 33).unwrap_or(0)) / f64::from(1u32 << 30) - 1.0
     }
 
-    /// Records whether a crash loop lasts too long. Returns true when this begins, so that the end of the node is ordered once.
+    /// Records whether a crash loop lasts too long. Returns true only when that changes from false to true, so that the stop of the node is
+    /// requested once.
     pub(super) fn escalate(&mut self, too_long: bool) -> bool {
         !std::mem::replace(&mut self.escalated, too_long) && too_long
     }

@@ -1,4 +1,4 @@
-//! Restores the table of an earlier supervisor.
+//! Saves the desired and actual state of the node, and restores it in the next supervisor.
 
 use std::collections::BTreeMap;
 
@@ -18,14 +18,14 @@ pub struct Desired {
     pub slots: BTreeMap<String, u16>,
     /// Instances that an operator (or a rollback) stopped.
     pub stopped: Vec<String>,
-    /// Instances that an operator holds.
+    /// Instances that an operator has put on hold.
     #[serde(default)]
     pub held: Vec<String>,
     /// Whether clients are admitted.
     pub admitted: bool,
     /// Epoch of the node table.
     pub epoch: u64,
-    /// Slots that own buckets, by pool.
+    /// For each pool, the number of slots that own buckets (partitions of its work).
     #[serde(default)]
     pub shares: BTreeMap<String, u16>,
     /// Whether buckets are being moved. The next supervisor cancels the move and starts it again.
@@ -117,7 +117,7 @@ impl Table {
         self.timing = desired.timing;
     }
 
-    /// Takes over one slot. `live`: the recorded process is alive. Its health and other state are requested from it again. If it has ended, the
+    /// Takes over one slot. `live`: the recorded process is alive. The process is asked again for its health and other state. If it has ended, the
     /// caller reports that with [`super::Fact::Exited`]. `exchanged`: this is still the same supervisor process, which has only replaced its program.
     pub fn adopt(&mut self, now: Time, mut instance: Instance, live: bool, exchanged: bool) {
         if !self.spec.daemons.contains_key(&instance.name.daemon) {
@@ -157,13 +157,13 @@ impl Table {
         true
     }
 
-    /// Marks a generation number as used, because the earlier supervisor has used it or was about to. For an instance without a live process.
+    /// Marks a generation number as used, because the earlier supervisor has used it or was about to. Only for an instance without a live process.
     pub fn begun(&mut self, name: InstanceName, generation: u64) {
         let last = self.instances.get_mut(&name).map_or_else(|| self.gone.entry(name).or_default(), |i| &mut i.generation);
         *last = generation.max(*last);
     }
 
-    /// Takes over a process that is in no record but was found by its marker.
+    /// Takes over a process that is in no record but was found by the marker in its environment.
     pub fn adopt_unrecorded(&mut self, now: Time, name: InstanceName, generation: u64, pid: u32, incarnation: u64) {
         let mut instance = self.instances.get(&name).cloned().unwrap_or_else(|| super::empty_slot(&mut self.gone, name));
         instance.generation = instance.generation.max(generation);

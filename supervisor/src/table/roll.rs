@@ -1,4 +1,4 @@
-//! Replaces generations a few at a time, and changes the number of slots.
+//! Runs rolling restarts (*rolls*), which replace a few processes at a time, and changes the number of slots of a pool.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -38,12 +38,12 @@ impl Table {
         if self.held.contains(&name) {
             return Some("is held");
         }
-        // It has not begun to work yet. It keeps its generation, and its start goes on.
+        // A process that is not activated yet is not replaced. Its start continues.
         instance.run.as_ref().is_some_and(|r| r.times.activate.is_none() && r.ending.is_none()).then_some("was not running yet")
     }
 
-    /// Whether the instance is wanted, by the configuration or as an added slot of this roll. False if it stays only until its buckets have
-    /// moved.
+    /// Whether the instance is wanted, by the configuration or as an added slot of this roll. False if it only runs until its work has
+    /// moved to other slots.
     fn stays(&self, name: InstanceName) -> bool {
         self.wanted(name) && name.slot < self.in_use(name.daemon)
     }
@@ -69,7 +69,7 @@ impl Table {
         changed
     }
 
-    /// Judges all instances that are being replaced, those of added slots first. Returns the first failure with its reason.
+    /// Checks the new processes of this roll, beginning with those in added slots. Returns the first failure with its reason.
     fn judge_all(&mut self, now: Time, op: &Op, roll: &mut Roll) -> Result<(), (InstanceName, String)> {
         let added = std::mem::take(&mut roll.surge.proving).into_iter().map(|turn| (turn, true));
         let turns: Vec<(Turn, bool)> = added.chain(std::mem::take(&mut roll.current).into_iter().map(|turn| (turn, false))).collect();
@@ -129,7 +129,7 @@ impl Table {
         if instance.generation <= turn.old {
             return instance.not_exchanged().map_or(Verdict::Wait(None), |why| Verdict::Bad(why.to_owned()));
         }
-        // The new generation has died: the instance waits for a restart, or already has a third generation.
+        // The new process has died: the instance waits for a restart, or was already restarted.
         if matches!(instance.rest, Rest::Backoff { .. } | Rest::Failed(_) | Rest::Exited) || instance.generation > turn.old + 1 {
             return Verdict::Bad(self.failure(turn.name).unwrap_or_else(|| self.last_words(instance)));
         }
@@ -158,7 +158,7 @@ impl Table {
             "nothing was left to do after it".to_owned()
         } else {
             let list = left.join(" ");
-            // An added slot is removed again. Continuing means replacing the remaining instances.
+            // If an added slot failed, leave it out of the suggested command, because the slot is removed anyway.
             let again = if self.adds(roll, name) { list.clone() } else { format!("{name} {list}") };
             format!("left as they were: {list}; to go on: wkctl {} {again}{}", op.request.kind.name(), surge_option(roll))
         };
@@ -211,7 +211,7 @@ fn finished(roll: &Roll, kind: Kind) -> String {
     format!("canary: rolled {count}{skipped}; to go on: wkctl roll {}{}", left.join(" "), surge_option(roll))
 }
 
-/// Option that makes a second command add the same slots.
+/// The `--surge` option for the command that continues this roll.
 fn surge_option(roll: &Roll) -> String {
     if roll.surge.count == 0 { String::new() } else { format!(" --surge {}", roll.surge.count) }
 }

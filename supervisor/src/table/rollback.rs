@@ -9,7 +9,7 @@ use super::{Kind, Op, Request, Table};
 use crate::table::backoff::Time;
 
 impl Table {
-    /// Targets of a start that already run, or that a node with admitted clients already wants. A rollback does not stop them.
+    /// Targets of a start that a rollback must not stop: those that already run, or that should run on a node that admits clients.
     pub(super) fn ran_before(&self, request: &Request, targets: &BTreeSet<InstanceName>) -> BTreeSet<InstanceName> {
         let starts = request.kind == Kind::Start;
         let ran = |n: &InstanceName| self.wanted(*n) && (self.admitted || (!request.full() && self.live(*n)));
@@ -48,8 +48,8 @@ impl Table {
         }
     }
 
-    /// Marks targets of a start as late. They were ready once, but then reported for a whole start timeout that they cannot take work. Without this
-    /// mark the start would wait for them without end. Returns whether a new one was marked.
+    /// Marks targets of a start as *late* if they were ready once, but then reported for a whole start timeout that they cannot take work.
+    /// Without this mark the start would wait for them without end. Returns whether any was newly marked.
     pub(super) fn mark_late(&mut self, now: Time, op: &Op) -> bool {
         let late: Vec<InstanceName> =
             op.targets.iter().filter(|n| self.late_at_start(op, **n).is_some_and(|at| at <= now)).copied().collect();

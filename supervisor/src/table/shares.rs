@@ -1,5 +1,6 @@
-//! Tracks which slots own the buckets of a pool. `slots` is the wanted number, `shares` is the published one, and [`wk_node::shares`]
-//! decides how it changes under load. This file tells it which daemons are ready, and which have acknowledged the epoch.
+//! Tracks which slots own the *buckets* of a pool, the partitions of its work. `slots` is the wanted number of owners, and the *share* is
+//! the published number. [`wk_node::shares`] decides when the share changes. This file tells that module which daemons are ready, and which
+//! have acknowledged the current *epoch* (version) of the node table.
 
 use wk_node::shares::{Seen, Shares, Turn, Wish};
 use wk_types::{Daemon, InstanceName};
@@ -48,12 +49,13 @@ impl Owners {
         }
     }
 
-    /// The pool whose buckets move, and its future number of slots.
+    /// The pool whose buckets are moving, and its number of slots after the move.
     pub(super) fn moving(&self) -> Option<(Daemon, u16)> {
         self.shares.moving().map(|(pool, to)| (pool, *to))
     }
 
-    /// Number of slots of a pool after the current move, and whether the move is in its second step. 0: the pool does not move.
+    /// Number of slots of a pool after the current move, and whether the move is in its second step. The number is 0 if no buckets of this
+    /// pool are moving.
     pub(super) fn next(&self, pool: Daemon) -> (u16, bool) {
         self.shares.next(pool).map_or((0, false), |(slots, held)| (*slots, held))
     }
@@ -106,13 +108,13 @@ impl Table {
         }
     }
 
-    /// Processes with links that have not acknowledged the present epoch.
+    /// Processes that are connected to other daemons and have not acknowledged the current epoch.
     fn behind(&self) -> impl Iterator<Item = InstanceName> {
         let linked = |i: &&Instance| wk_node::graph::linked(i.name.daemon);
         self.instances.values().filter(linked).filter(|i| i.run.as_ref().is_some_and(|r| r.acked < self.owners.epoch())).map(|i| i.name)
     }
 
-    /// When [`Self::shift`] has something to do.
+    /// Next time at which [`Self::shift`] has something to do.
     pub(super) fn shift_deadline(&self) -> Option<Time> {
         self.owners.moving()?;
         self.owners.deadline(self.behind().next().is_none())

@@ -1,11 +1,11 @@
-//! Adds slots for the duration of a roll, so that no pool has fewer ready processes than configured.
+//! Adds slots for the duration of a rolling restart (*roll*), so that no pool has fewer ready processes than configured.
 //!
-//! The added slots belong to the roll ([`Table::in_use`]), never to [`Table::slots`]. Whatever ends the roll (success, a bad generation, a
-//! cancel, a stop, the death of this supervisor) ends them too: their buckets go back, then they are drained, as in a scale. There is still
-//! at most one live process per slot.
+//! The added slots count in [`Table::in_use`], but never in [`Table::slots`]. They are removed however the roll ends: by success, a failed
+//! process, a cancel, a stop, or the death of this supervisor. As in a scale, their buckets (partitions of the work) first move back to the
+//! other slots, and then they are drained. There is still at most one live process per slot.
 //!
-//! One pool at a time: start the added slots, wait until they prove themselves, and give them buckets. Then replace the old instances, each
-//! only when enough others are ready. Then remove the added slots.
+//! Pools are handled one at a time. Start the added slots, wait until they have been ready for long enough, and give them buckets. Then
+//! replace the old instances, each only when enough others are ready. Then remove the added slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ use crate::limits::SLOTS_MAX;
 /// Reason why a daemon can never have two processes.
 fn only_one(daemon: Daemon) -> &'static str {
     match daemon {
-        Daemon::Cluster => "two processes cannot have its data",
+        Daemon::Cluster => "only one process can open its data",
         Daemon::Gateway | Daemon::Api => "one process at a time accepts on its ports, which the supervisor keeps open meanwhile",
         Daemon::PluginHost => "each plugin runs once",
         Daemon::Worker(_) => "",
@@ -70,7 +70,9 @@ impl Table {
                 return refuse(format!("{daemon} has {} slots, {SLOTS_MAX} at most with the added ones", self.slots(daemon)));
             }
             if away > more {
-                return refuse(format!("--max-unavailable {away} is more than --surge {more}: less than all of {daemon} would be left"));
+                return refuse(format!(
+                    "--max-unavailable {away} is more than --surge {more}: too few instances of {daemon} would be left"
+                ));
             }
             let away = self.of(daemon).map(|i| i.name).find(|n| n.slot < self.slots(daemon) && (!self.wanted(*n) || self.held.contains(n)));
             if let Some(name) = away {
@@ -81,8 +83,8 @@ impl Table {
         Ok(())
     }
 
-    /// Whether this instance can be replaced now. A ready instance needs enough others that are ready. One that is not ready does not need
-    /// them, but is not replaced while it is starting.
+    /// Whether this instance can be replaced now. A ready instance is only replaced while enough others are ready. Any other instance can
+    /// be replaced, unless it is still starting.
     pub(super) fn spares(&self, roll: &Roll, name: InstanceName) -> bool {
         if roll.surge.count == 0 {
             return true;
@@ -128,8 +130,8 @@ impl Table {
         }
     }
 
-    /// Turn for an added slot: the generation after `old` has to prove itself. A slot that was about to be removed, but is needed again,
-    /// keeps its process. Its present generation then counts as the new one.
+    /// Creates the turn for an added slot. The roll waits until the generation after `old` has been ready for long enough. A slot that was
+    /// about to be removed, but is needed again, keeps its process. Its present generation then counts as the new one.
     fn before(&self, name: InstanceName) -> Turn {
         let Some(instance) = self.instances.get(&name) else {
             return Turn { name, old: self.gone.get(&name).copied().unwrap_or_default() };
@@ -165,8 +167,8 @@ impl Table {
         let Some(daemon) = roll.surge.of else { return String::new() };
         let (base, names) = (self.slots(daemon), added(daemon, self.slots(daemon), roll.surge.count));
         match self.spec.housed(daemon).any(|pool| self.share(pool) > base) {
-            true => format!("; the added {names} goes when it has handed its share back, which takes all of {daemon} ready"),
-            false => format!("; the added {names} goes again"),
+            true => format!("; the added {names} is removed after its work has moved back, which needs all of {daemon} ready"),
+            false => format!("; the added {names} is removed"),
         }
     }
 

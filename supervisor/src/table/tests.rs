@@ -21,7 +21,7 @@ mod rows;
 
 const CHANNEL: Daemon = Daemon::Worker(Pool::Channel);
 
-/// Simulated node: which generation of each instance is alive, and which commands it got.
+/// Simulated node. It tracks the live process (generation) of each instance, and the commands that it received.
 struct World {
     table: Table,
     now: Time,
@@ -442,7 +442,7 @@ impl World {
         let name = |world: &Self, who: Option<usize>| who.map(|w| world.pick(w).to_string());
         let op = |world: &mut Self, kind, who: Option<String>, flags| {
             let names: Vec<&str> = who.as_deref().into_iter().collect();
-            // A refusal is an answer too; the invariants must hold either way.
+            // The command may be refused. The invariants must hold either way.
             drop(world.begin(kind, &names, flags));
         };
         match step {
@@ -479,7 +479,7 @@ impl World {
     }
 }
 
-/// Number of operations without an end. Every operation must end exactly once.
+/// Number of operations that have not ended. Every operation must end exactly once.
 fn unended(world: &World) -> usize {
     world.table.ops().len() + world.table.waiting().count()
 }

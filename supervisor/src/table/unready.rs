@@ -1,5 +1,5 @@
-//! Restarts a daemon that is alive but has reported for too long that it cannot take work (`docs/faults.md`, row 11). Only if its policy
-//! says so.
+//! Restarts a daemon that is alive but has reported for too long that it cannot take work (`docs/faults.md`, row 11). This only happens if
+//! its policy sets `unreadyRestart`.
 
 use wk_types::InstanceName;
 
@@ -8,8 +8,8 @@ use crate::table::backoff::Time;
 use crate::table::cause::Cause;
 
 impl Table {
-    /// Restarts daemons that have reported "not ready" for longer than `unreadyRestart`. Time in which a requirement is missing does not
-    /// count, because that may be the reason.
+    /// Restarts daemons that have reported "not ready" for longer than `unreadyRestart`. Time in which a required daemon is missing does
+    /// not count, because a restart would not help then.
     pub(super) fn unready(&mut self, now: Time) {
         if self.spec.daemons.values().all(|d| d.policy.unready_restart.is_none()) {
             return;
@@ -25,7 +25,7 @@ impl Table {
         }
     }
 
-    /// When the next daemon is restarted for this reason.
+    /// Next time at which a daemon is restarted for this reason.
     pub(super) fn next_unready(&self) -> Option<Time> {
         self.instances.keys().filter_map(|name| self.unready_deadline(*name)).min()
     }

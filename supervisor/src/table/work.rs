@@ -10,7 +10,7 @@ use crate::table::backoff::Time;
 pub struct Work {
     /// Work since its start, in units of 1 ms of CPU or 64 KiB read or written. Only differences are meaningful.
     pub units: u64,
-    /// Whether one of its threads waits in the kernel, mostly for a disk. This is the only sign of a process that syncs.
+    /// Whether one of its threads waits in the kernel, mostly for a disk. This is the only sign of progress while a process syncs a file.
     pub waits: bool,
 }
 
@@ -41,7 +41,7 @@ impl Progress {
         self.units = Some(work.units);
     }
 
-    /// Whether it has made progress a moment ago.
+    /// Whether it has made progress within the last [`WORK_WINDOW`].
     pub fn recent(&self, now: Time) -> bool {
         self.worked.is_some_and(|at| now.saturating_sub(at) <= WORK_WINDOW)
     }

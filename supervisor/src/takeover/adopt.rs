@@ -1,8 +1,8 @@
 //! Finds the processes that a killed supervisor left running, checks them, and adopts or ends them.
 //!
 //! A recorded process id is trusted only if the process has the recorded start time and carries the marker (`WK_INSTANCE`, `WK_RUNTIME`) in
-//! its environment. A pidfd makes sure that both checks are about the same process. Its health socket confirms it once more, by its random
-//! identity.
+//! its environment. A pidfd makes sure that both checks are about the same process. Later the process also has to report its random
+//! identity on its health socket.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -48,9 +48,9 @@ pub struct Survey {
     pub ended: Vec<String>,
 }
 
-/// Finds the processes of the node with runtime folder `dir`: first by the record, then by the marker. Ends those that do not match a
-/// daemon of `spec`, because the configuration has changed meanwhile. `kept`: pidfds that systemd kept, which know the exit status of ended
-/// processes.
+/// Finds the processes of the node with runtime folder `dir`, first in the saved record and then by their marker. Ends those that do not
+/// match a daemon of `spec`, because the configuration has changed meanwhile. `kept`: pidfds that systemd kept, which give the exit status
+/// of ended processes.
 #[must_use]
 pub fn survey(
     dir: &Path,
@@ -83,7 +83,7 @@ pub fn survey(
     }
     let marked = Census::take().of(dir);
     let mut strays: Vec<Seen> = marked.filter(|s| survey.alive.iter().all(|a| a.marker != s.marker)).collect();
-    // If two generations have no record, adopt the newer one.
+    // If two processes of an instance are not in the record, adopt the newer one.
     strays.sort_by_key(|s| (s.marker.name, std::cmp::Reverse(s.marker.generation)));
     let mut left = Vec::new();
     for stray in strays {
@@ -114,7 +114,7 @@ pub fn end_stray(dir: &Path, patience: &Patience<'_>) -> Vec<String> {
     end_all(Census::take().of(dir).filter_map(handled).collect(), patience)
 }
 
-/// Opens the pidfd first. Only then do pid, start time and marker belong to the same process for sure.
+/// Checks the start time and marker of a process. Opens the pidfd first, so that the checks and the pidfd refer to the same process.
 fn verify(dir: &Path, marker: &Marker, pid: u32, started: Option<u64>) -> Result<Process, Exit> {
     let (raw, pidfd) = proc::handle(pid).ok_or(Exit::Unknown)?;
     let stat = proc::stat(pid).filter(|stat| started.is_none_or(|at| stat.starttime == at)).ok_or(Exit::Unknown)?;

@@ -1,8 +1,8 @@
-//! Saves the last valid configuration beside the sockets, for a next supervisor that finds an invalid one.
+//! Saves the last valid configuration in the runtime folder, so that the next supervisor can use it if the file is invalid by then.
 //!
-//! After a supervisor was killed, the next one must look after the running daemons, even if the file is invalid by then. It finds the
-//! runtime folder in the environment of the daemons, so it does not need the file for that. The folder is a tmpfs, and only this user can
-//! read the saved file, which contains secrets.
+//! After a supervisor was killed, the next one must manage the running daemons, even if the file is invalid by then. It finds the runtime
+//! folder in the environment of the daemons, so it does not need the file for that. The folder is a tmpfs, and only this user can read the
+//! saved file, which contains secrets.
 
 use std::fs;
 use std::io;
@@ -42,7 +42,7 @@ impl LastConfig {
         serde_json::from_str(&fs::read_to_string(path).ok().filter(|_| ours)?).ok()
     }
 
-    /// The environment with the folder in which the node was started, if it is another one.
+    /// Returns `env` with the folder in which the node was started. `None` if that is already the folder of `env`.
     fn elsewhere(&self, env: &Env) -> Option<Env> {
         let folder = self.folder.as_ref().filter(|folder| env.folder() != Some(folder))?;
         Some(env.clone().in_folder(folder))
@@ -141,6 +141,6 @@ mod tests {
         assert_eq!(kept(Some("/home/im")).elsewhere(&env).unwrap().folder(), Some(Path::new("/home/im")));
         assert!(kept(Some("/srv/im")).elsewhere(&env).is_none() && kept(None).elsewhere(&env).is_none());
         let older: LastConfig = serde_json::from_str(r#"{"origin":{"paths":[null,null,null],"vars":[]},"json":""}"#).unwrap();
-        assert_eq!(older.folder, None, "a release wrote none");
+        assert_eq!(older.folder, None, "an earlier release did not write it");
     }
 }

@@ -16,7 +16,7 @@ use crate::hash::fnv1a;
 use crate::table::{Desired, Instance};
 use crate::takeover::marker::Marker;
 
-/// Version of the format. Rule: version n reads n and n-1. If a file cannot be read, processes are adopted by their marker.
+/// Version of the format. Each version reads its own format and the previous one. If a file cannot be read, processes are adopted by their marker.
 const VERSION: u32 = 3;
 /// Oldest version that is read. It does not say which configuration a process has read, or whether the process ends with its supervisor.
 const OLDEST: u32 = 2;
@@ -73,7 +73,7 @@ pub struct Saved {
     pub node: NodeRecord,
     /// Instances, with the start time of their process. 0: there is none.
     pub instances: BTreeMap<InstanceName, (Instance, u64)>,
-    /// Started forks whose result was not recorded.
+    /// Forks that were begun, but whose result was not recorded.
     pub intents: Vec<Intent>,
 }
 
@@ -117,7 +117,7 @@ pub fn boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
 }
 
-/// Text of the lines, each after its checksum.
+/// Formats each line as a checksum followed by JSON.
 fn encode<'a>(lines: impl IntoIterator<Item = &'a LedgerLine>) -> io::Result<String> {
     let mut text = String::new();
     for line in lines {
@@ -286,7 +286,7 @@ mod tests {
         assert_eq!(Saved::parse("{\"version\":1}", &boot_id()), None);
     }
 
-    /// Files of real nodes, which are never edited. They have seven daemons, one of which had crashed once.
+    /// The test files come from real nodes and are never edited. Each has seven daemons, one of which had crashed once.
     #[test]
     fn this_version_and_the_one_before_are_read() {
         const BOOT: &str = "fd6f98dc-8dff-4dd7-a07c-dda74216483e";

@@ -46,7 +46,7 @@ pub(crate) struct Seen {
     pub(crate) marker: Marker,
     /// Runtime folder of its node.
     home: PathBuf,
-    /// Whether it leads its session. Then it is a daemon, and not one of its helpers.
+    /// Whether it is a session leader. If so, it is a daemon and not a process that a daemon has started.
     pub(crate) leads: bool,
 }
 
@@ -98,7 +98,7 @@ pub(super) fn environment(pid: u32) -> Result<Environment, ProcError> {
 /// Kills every process with this marker. Returns their number.
 pub fn kill_marked(identity: &str) -> usize {
     let marked = |pid: &u32| carries(*pid, identity);
-    // Open a pidfd, then check the marker again, so that no other process with this number is killed.
+    // Open a pidfd, then check the marker again, so that a process that has reused the pid is not killed.
     let killed = |pid: &u32| proc::handle(*pid).is_some_and(|(_, fd)| marked(pid) && pidfd_send_signal(&fd, Signal::KILL).is_ok());
     proc::all().map(|process| process.pid().unsigned_abs()).filter(marked).filter(killed).count()
 }
@@ -126,7 +126,7 @@ mod tests {
         (child, line)
     }
 
-    /// Two nodes with the same runtime path, one of them in a container that shares the processes of the machine.
+    /// Two nodes with the same runtime path, one of them in a container that shares the host's PID namespace.
     #[test]
     fn a_node_in_another_mount_namespace_is_another_node() {
         let dir = tempfile::tempdir().unwrap();

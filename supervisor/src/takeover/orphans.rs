@@ -6,7 +6,7 @@ use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 use crate::engine::proc;
 use crate::takeover::marker;
 
-/// Makes this process the parent of orphans below it.
+/// Makes this process the parent of its orphaned descendants.
 pub fn become_parent() -> std::io::Result<()> {
     nix::sys::prctl::set_child_subreaper(true).map_err(Into::into)
 }

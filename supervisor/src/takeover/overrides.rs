@@ -1,5 +1,5 @@
-//! Stores pool sizes that a command has set. They survive a restart of the supervisor, and end when they equal the configuration or when
-//! the configured size changes.
+//! Stores pool sizes that a command has set. Such an override survives a restart of the supervisor. It ends when it equals the configured
+//! size, or when the configured size changes.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -37,7 +37,7 @@ impl Overrides {
         let text = fs::read_to_string(&path).unwrap_or_default();
         let parsed: Result<BTreeMap<String, Entry>, _> = serde_json::from_str(&text);
         if let Some(err) = parsed.as_ref().err().filter(|_| !text.is_empty()) {
-            tracing::warn!(%err, path = %path.display(), "overrides not understood, the configuration holds");
+            tracing::warn!(%err, path = %path.display(), "invalid overrides, using the configuration");
         }
         Self { path, written: parsed.unwrap_or_default() }
     }
@@ -97,7 +97,7 @@ mod tests {
         assert!(open().over(&configured).is_empty());
         open().save(&slots, &configured).unwrap();
         assert_eq!(open().over(&configured), slots);
-        assert!(open().over(&BTreeMap::from([(channel, 2)])).is_empty(), "the file has a later word");
+        assert!(open().over(&BTreeMap::from([(channel, 2)])).is_empty(), "the changed configuration wins");
         for text in ["{", r#"{"api":{"slots":3,"configured":1},"worker.channel":{"slots":9999,"configured":1}}"#] {
             fs::write(&path, text).unwrap();
             assert!(open().over(&configured).is_empty(), "{text}");

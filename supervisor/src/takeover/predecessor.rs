@@ -81,7 +81,7 @@ pub fn find(config: &Config, runtime: &Runtime, passed: &mut Passed, exchanged: 
     }
 }
 
-/// There is no usable record. Processes with the marker of this node are adopted, and all others are started.
+/// Handles a start without a usable record. Running processes of this node are found by their marker and adopted. The other instances are started.
 fn begin(config: &Config, runtime: &Runtime, survey: Survey) -> Result<Predecessor, RuntimeError> {
     let epoch = runtime.next_epoch()?;
     let mut table = new_table(config, epoch);
@@ -130,7 +130,7 @@ fn resume(
     Ok(Predecessor { table, zero, epoch, listeners, ended, said, remains })
 }
 
-/// No process is alive. This is a normal start of the instances that were wanted.
+/// Handles a start with a record but no live process. Starts the instances that should run according to the record.
 fn restart(config: &Config, runtime: &Runtime, saved: Saved, survey: Survey) -> Result<Predecessor, RuntimeError> {
     let mut predecessor = begin(config, runtime, Survey { ended: survey.ended, ..Survey::default() })?;
     let mut desired = saved.node.desired.clone();
@@ -147,7 +147,8 @@ fn restart(config: &Config, runtime: &Runtime, saved: Saved, survey: Survey) -> 
     Ok(predecessor)
 }
 
-/// Continues the generation numbers of instances that are not alive from the earlier record. This includes slots that come back only later.
+/// Restores the start counters (generation numbers) of instances without a live process, so that no number is used twice. This includes
+/// removed slots, which may be added again later.
 fn count_on(table: &mut Table, said: &Saved, alive: &[WatchedProcess]) {
     let recorded = said.instances.iter().map(|(name, (instance, _))| (*name, instance.generation));
     let intended = said.intents.iter().filter_map(|i| Some((i.name.parse().ok()?, i.generation)));

@@ -35,9 +35,9 @@ pub fn verdict(result: &str, status: &str) -> Verdict {
         // After errors such as an invalid configuration, it is not started again (RestartPreventExitStatus=), so the daemons would stay
         // without a supervisor.
         "exit-code" if [Exit::Usage, Exit::Denied, Exit::BadConfig].map(Exit::code).contains(&code) => Verdict::End,
-        // 75: the daemons belong to the supervisor that holds the lock. After other codes the supervisor is started again.
+        // With exit code 75, the daemons belong to the supervisor that holds the lock. After other codes the supervisor is started again.
         "exit-code" => Verdict::Leave,
-        // success, timeout, and all other results end the unit for good.
+        // After `success`, `timeout` and all other results, the unit stays down.
         _ => Verdict::End,
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! The new binary takes over the node as after a crash ([`super::predecessor`]), and keeps locks, sockets and listeners open. Their
 //! descriptor numbers are passed in a memfd. Before that, a trial run of the new binary reads the same state, so that a binary that cannot
-//! go on is never executed.
+//! use this state never replaces the running one.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -62,7 +62,7 @@ impl Origin {
         command
     }
 
-    /// Trial run of the binary. It only reads the state and the configuration, and exits with 0 if it could go on with them.
+    /// Trial run of the binary. It only reads the state and the configuration, and exits with 0 if it can use them.
     pub fn trial(&self, state: File, source: &Source) -> Command {
         let mut command = self.program();
         command.arg("reexec-trial");
@@ -113,7 +113,7 @@ pub struct Carried {
     pub version: u32,
     /// Text of the record ([`super::ledger`]).
     pub record: String,
-    /// Present values of keys that only change at a new start of the supervisor. An exchange is no new start.
+    /// Present values of keys that only change at a new start of the supervisor. An exchange of the binary does not count as a new start.
     #[serde(default)]
     pub own: BTreeMap<String, String>,
     /// Present configuration.
@@ -168,8 +168,8 @@ impl Carried {
     }
 }
 
-/// Blocks signals that ask the supervisor for something, until their handlers are installed, because they would end the process before
-/// that. Signals that end the supervisor are not blocked.
+/// Blocks SIGHUP, SIGUSR1 and SIGUSR2 until their handlers are installed, because by default they end the process. Signals that are meant
+/// to end the supervisor are not blocked.
 pub fn hold_signals() -> io::Result<()> {
     [Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2].into_iter().collect::<SigSet>().thread_block().map_err(Into::into)
 }

@@ -1,4 +1,5 @@
-//! Ends a supervisor that is still running although all its daemons are stopped, so that another can start (`wksupervisor run --replace`).
+//! Ends a *resident* supervisor, one that is still running although all its daemons are stopped, so that another can start
+//! (`wksupervisor run --replace`).
 
 use std::io::{self, Write};
 use std::os::fd::AsFd;

@@ -1,4 +1,4 @@
-//! Ends daemons that have no supervisor and will not get one: SIGTERM, a deadline, SIGKILL.
+//! Ends daemons that have no supervisor and will not get one. Sends SIGTERM, and SIGKILL after a deadline.
 
 use std::collections::BTreeMap;
 use std::os::fd::AsFd;
@@ -52,7 +52,7 @@ fn end_within(left: &[(Seen, Process)], within: Duration, patience: &Patience<'_
     }
 }
 
-/// Waits for the end of a process until the deadline `within`, or until `hard` while it makes progress.
+/// Waits up to `within` for a process to end, or up to `hard` if it makes progress. Returns whether it ended.
 fn ends(process: &Process, began: Instant, within: Duration, hard: Option<Duration>, working: &dyn Fn()) -> bool {
     let mut progress = Progress::new(Duration::ZERO);
     loop {
@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn row_23_a_leftover_that_works_is_not_killed_at_its_deadline() {
         let (within, hard) = (Duration::from_secs(2), Some(Duration::from_secs(60)));
-        // It reads data. This counts as progress even on a busy machine, where a loop gets too little CPU time.
+        // This process reads data. That counts as progress even on a busy machine, where a loop gets too little CPU time.
         let mut reader = Deaf::new("trap 'exit 0' USR1; while :; do head -c 4M /dev/zero; done");
         let (began, pid) = (Instant::now(), reader.0.id());
         let finish = || {

@@ -1,17 +1,15 @@
-//! A daemon that misbehaves on request, for tests. It implements the whole contract of a daemon (health, lifecycle, admin). It reads its
-//! faults from `$WK_FAULTS/<instance>`, as words separated by blanks, and writes the requests that it receives to `$WK_FAULTS/events`, one
-//! per line.
+//! A daemon that misbehaves on request, for tests. It implements all services of a daemon (health, lifecycle, admin). It reads its faults from
+//! `$WK_FAULTS/<instance>`, as words separated by blanks, and writes the requests that it receives to `$WK_FAULTS/events`, one per line.
 //!
 //! | word | effect |
 //! |---|---|
-//! | `once` | the other words apply to generation 1 only |
+//! | `once` | the other words apply only to the first start (generation 1) |
 //! | `log=TEXT` | writes TEXT (`_` is a blank) to standard error at the start |
 //! | `exit=CODE` | ends with this code before it serves anything |
 //! | `exit-on-usr1=CODE` | on SIGUSR1, writes a line to its log and ends with this code |
 //! | `crash=MS` | ends with code 1 this long after its activation |
 //! | `never-ready` | accepts the activation, but never reports that it is ready |
-//! | `waits=WHY` | reports after its activation that it waits for another machine, for this reason (`_` is a blank), until the word is
-//! removed |
+//! | `waits=WHY` | after its activation, reports that it waits for WHY (`_` is a blank), until the word is removed |
 //! | `slow-init=MS` | waits this long before it serves anything |
 //! | `busy=MS` | uses the CPU for this long before it serves anything |
 //! | `hang-on-usr1` | on SIGUSR1, blocks its executor forever |
@@ -30,9 +28,8 @@
 //! | `writes=PATH` | tries to create this file at the start, and records whether it could |
 //! | `asks` | asks the supervisor for its status when it is ready, and records whether that was refused |
 //! | `unsettled=N` | always reports this many unfinished items |
-//! | `reexec=WHY` | refuses a handover to another program, for this reason (`_` is a blank). Without this word the call is not implemented
-//! |
-//! | `second-best=WHY` | reports that it uses the mechanism `less`, for this reason |
+//! | `reexec=WHY` | refuses `Reexec` with the reason WHY (`_` is a blank); without this word the call is not implemented |
+//! | `second-best=WHY` | reports that it uses a fallback mechanism named `less`, with the reason WHY |
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -113,7 +110,7 @@ impl Child {
         if let Some(why) = self.value("waits") {
             self.waits.send_replace(why.replace('_', " "));
             while words(&self.folder, &self.instance, &self.generation).iter().any(|w| w.starts_with("waits=")) {
-                // Polling, because this is a file.
+                // Poll, because nothing signals a change of the file.
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             self.waits.send_replace(String::new());
@@ -228,7 +225,7 @@ impl Child {
         self.say(false).await;
         tokio::time::sleep(self.ms("drain").unwrap_or_default()).await;
         while words(&self.folder, &self.instance, &self.generation).iter().any(|w| w == "holds") {
-            // Polling, because this is a file.
+            // Poll, because nothing signals a change of the file.
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         self.event("end");
@@ -316,7 +313,7 @@ fn main() -> anyhow::Result<()> {
     let words = words(&folder, &instance, &generation);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        // It has no links, so it acknowledges each epoch as soon as it receives the table.
+        // This daemon has no connections to others, so it acknowledges each node table as soon as it arrives.
         let _table = wk_rpc::table::watch(node_sock, &instance, incarnation);
         let (health, health_service) = tonic_health::server::health_reporter();
         let child =

@@ -14,8 +14,8 @@ use wk_proto::supervisor::v1::Snapshot;
 
 use crate::node::{Node, Plan};
 
-/// Time until a new supervisor is in control, including its own start: all daemons are confirmed, and it accepts commands. The machine may
-/// be busy, so only the fastest round must meet this limit, and the measured start time of the whole node is added to it.
+/// Time limit for a new supervisor to start, confirm all daemons and accept commands. The machine may be busy, so only the fastest round
+/// must meet the limit, and the measured start time of the whole node is added to the limit.
 const CONTROL_WITHIN: Duration = Duration::from_secs(1);
 
 fn pids(status: &Snapshot) -> BTreeMap<String, (u32, u64)> {
@@ -43,7 +43,7 @@ async fn assert_adopted(node: &Node, before: &Snapshot) -> Snapshot {
     status
 }
 
-/// `WK_ADOPT_ROUNDS`: number of rounds. The value in the acceptance table comes from 1,000 rounds.
+/// `WK_ADOPT_ROUNDS`: number of rounds, 10 by default.
 #[tokio::test]
 async fn row_40_exactly_one_copy_after_each_death_of_the_supervisor() {
     let rounds: u32 = Env::process().get("WK_ADOPT_ROUNDS").map_or(10, |n| n.parse().unwrap());
@@ -63,7 +63,7 @@ async fn row_40_exactly_one_copy_after_each_death_of_the_supervisor() {
     }
     let status = assert_adopted(&node, &Snapshot { supervisor_pid: 0, ..before.clone() }).await;
     assert_eq!(status.epoch, before.epoch);
-    assert_eq!(node_table(&node).await, table, "the neighbours see no change");
+    assert_eq!(node_table(&node).await, table, "the daemons see no change");
     times.sort();
     println!("{rounds} rounds, in control after {:?} (median), {:?} (slowest)", times[times.len() / 2], times[times.len() - 1]);
     assert!(times[0] < CONTROL_WITHIN + start, "{times:?} after a start of {start:?}");
@@ -103,7 +103,7 @@ async fn what_was_wanted_and_counted_is_kept() {
     node.must_wkctl(&["start", "plugin-host"]).await;
 }
 
-/// A daemon reports its mechanism only when it is activated, so a new supervisor has to request it again.
+/// A daemon reports a fallback mechanism only in its reply to `Activate`, so a new supervisor has to activate it again.
 #[tokio::test]
 async fn status_says_what_a_daemon_works_by_also_after_a_takeover() {
     let mut node = Plan::new("").fault("gateway@0", "second-best=forbidden").spawn();
@@ -139,7 +139,7 @@ async fn row_46_a_lost_or_torn_record_costs_no_process() {
     assert_adopted(&node, &before).await;
 }
 
-/// The supervisor was killed after the fork and before the process was recorded. Only the intent is in the record.
+/// The supervisor was killed after the fork and before the process was recorded. The process is missing from the record.
 #[tokio::test]
 async fn row_42_a_fork_without_a_record_is_adopted() {
     let mut node = Node::start().await;

@@ -83,7 +83,7 @@ async fn step(node: &mut Node, dice: &mut Dice) {
         4 => node.replace_killed_supervisor().await,
         5 => node.signal_supervisor(Signal::SIGUSR2),
         6 => node.signal_supervisor(Signal::SIGHUP),
-        // Sometimes wait until the node is at rest, so that the next step does not always hit it during a change.
+        // Sometimes wait until no instance is changing its state, so that the next step does not always hit it during a change.
         7 | 8 => drop(tokio::time::timeout(REST, node.wait("at rest", |s| !s.instances.iter().any(moves))).await),
         _ => command(node, dice).await,
     }

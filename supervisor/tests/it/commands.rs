@@ -1,4 +1,4 @@
-//! Tests of commands, signals and configuration: rows 54 to 80 of the fault catalogue that need real processes.
+//! Tests of commands, signals and configuration: those of rows 54 to 80 of the fault catalogue (`docs/faults.md`) that need real processes.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests: a failure here is a failure of the test")]
 
@@ -53,7 +53,7 @@ async fn row_54_an_operation_survives_its_caller() {
     let restart = |cancel_on_disconnect| pb::OpRequest { names: vec!["worker.user".into()], cancel_on_disconnect, ..Default::default() };
     drop(client.restart(restart(false)).await.unwrap());
     let op = running(&node).await;
-    node.wait_instance("worker.user@0", "in its new life", |i| i.generation == 2 && i.state() == State::Starting).await;
+    node.wait_instance("worker.user@0", "restarted", |i| i.generation == 2 && i.state() == State::Starting).await;
     assert_eq!(node.wkctl(&["op", "wait", &op.to_string(), "--timeout", "100ms"]).await.status.code(), Some(9));
     node.fault("worker.user@0", "");
     node.signal("worker.user@0", Signal::SIGKILL).await;
@@ -263,7 +263,7 @@ async fn row_69_a_peer_without_the_role_is_refused_and_noted() {
     assert_eq!(as_nobody(65534, &["status"]).status.code(), Some(0), "a viewer may look");
     let stop = as_nobody(65534, &["stop"]);
     assert_eq!(stop.status.code(), Some(77), "{stop:?}");
-    assert_eq!(as_nobody(65533, &["status"]).status.code(), Some(77), "without the group not even that");
+    assert_eq!(as_nobody(65533, &["status"]).status.code(), Some(77), "without the group, even status is refused");
     let denied = event(&node, "denied", |e| e["kind"] == "denied").await;
     assert!(
         denied["actor"].as_str().unwrap().starts_with("uid 65534 pid ") && text(&denied).contains("Stop needs the role operator"),
@@ -312,7 +312,7 @@ async fn row_74_a_reload_applies_what_is_live_and_marks_the_rest() {
     assert_eq!(node.instance("api@0").await.generation, 1, "nobody else was touched");
 }
 
-/// Catalogue row 8: a replaced binary is shown, and nothing is restarted.
+/// Catalogue row 8: the status shows that a binary was replaced, and nothing is restarted.
 #[tokio::test]
 async fn row_08_a_replaced_binary_is_pending() {
     let node = Node::start().await;

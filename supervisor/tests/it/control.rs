@@ -45,7 +45,7 @@ async fn status_has_three_forms_and_knows_its_names() {
     assert_eq!(node.wkctl(&["scale", "gateway=2"]).await.status.code(), Some(64));
 }
 
-/// All daemons run as the user of the node, which may do everything. So this user alone must not be enough.
+/// The node's user may call everything, and all daemons run as this user. Still, only the api may call the supervisor.
 #[tokio::test]
 async fn of_the_daemons_only_the_api_may_call_the_supervisor() {
     let node = Plan::new("").fault("api@0", "asks").fault("gateway@0", "asks").spawn();
@@ -75,7 +75,7 @@ async fn a_wkctl_that_the_entrypoint_has_started_may_call_the_supervisor() {
 #[tokio::test]
 async fn scales_a_pool_up_and_down() {
     let node = Node::start().await;
-    // A move of buckets has three steps, each with a new epoch. A move that takes too long is cancelled and tried again.
+    // Moving work between slots takes three steps, each with a new epoch of the node table. A move that takes too long is cancelled and tried again.
     let moved = |from: u64, to: u64, text: &str| to == from + 3 || to > from + 3 && text.contains("tried again");
     let before = node.status().await.epoch;
     let text = node.must_wkctl(&["scale", "worker.channel=3"]).await;

@@ -10,7 +10,7 @@ use crate::node::{FAULTS, Node, Plan};
 /// Catalogue row 4.
 #[tokio::test]
 async fn restarts_a_killed_daemon_at_once_and_keeps_the_others() {
-    // The pauses are so long that the test would fail if there was one before the restart.
+    // The backoff is one hour, so the test times out unless the first restart is immediate.
     let node = Plan::new("supervisor:\n  daemons:\n    gateway:\n      backoff: {base: 1h, cap: 1h}").spawn();
     let before = node.wait("ready", |s| s.overall == "ready").await;
     let gateway = node.instance("gateway@0").await;
@@ -41,8 +41,8 @@ async fn backs_off_from_a_crash_loop_and_says_why() {
     node.wait("ready", |s| s.overall == "ready").await;
 }
 
-/// Catalogue rows 12 and 20: SIGCHLD reports the stopped process, which is then probed and replaced. If only a later liveness check had found it, the
-/// reason would be different.
+/// Catalogue rows 12 and 20: SIGCHLD reports the stopped process, which is then probed and replaced. The reported reason proves that the
+/// probe found it, and not a later liveness check.
 #[tokio::test]
 async fn replaces_a_stopped_daemon_that_answers_no_probe() {
     let node = Node::start().await;
@@ -53,7 +53,7 @@ async fn replaces_a_stopped_daemon_that_answers_no_probe() {
     node.said("hang: stopped, no answer to a probe, ended by signal 6 (ABRT)").await;
 }
 
-/// A report about a healthy daemon only causes a probe. A report about an earlier process is ignored.
+/// A stall report about a healthy daemon only causes a probe. A report about an earlier process is ignored.
 #[tokio::test]
 async fn a_stall_report_probes_and_spares_the_living() {
     let node = Node::start().await;

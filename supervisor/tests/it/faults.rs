@@ -1,4 +1,4 @@
-//! Tests of other rows of the fault catalogue, with real processes.
+//! Tests rows of the fault catalogue (`docs/faults.md`) with real processes: slow starts, hangs, logs and the runtime folder.
 
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
@@ -73,7 +73,7 @@ async fn row_25_a_daemon_writes_while_the_supervisor_stands_still() {
     node.wait_back("worker.user@0", old.generation).await;
 }
 
-/// A log over its size limit is rotated while the daemon writes to it. No line is lost for readers and for `wkctl why`.
+/// A log over its size limit is rotated while the daemon writes to it. Lines written afterwards still appear in `wkctl why`.
 #[tokio::test]
 async fn a_log_is_bounded_while_its_daemon_runs() {
     let node = Plan::new("supervisor:\n  logBytes: 64KB").fault("worker.user@0", "flood=1 exit-on-usr1=78").spawn();
@@ -86,7 +86,7 @@ async fn a_log_is_bounded_while_its_daemon_runs() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), look).await.expect("cut within a look");
+    tokio::time::timeout(Duration::from_secs(60), look).await.expect("rotated at the next check");
     assert!(size(&old) <= 64 << 10, "the old file is bounded too: {}", size(&old));
     let before = node.instance("worker.user@0").await;
     node.signal("worker.user@0", Signal::SIGUSR1).await;
@@ -123,8 +123,8 @@ async fn row_27_without_a_log_folder_a_daemon_runs_all_the_same() {
     node.wait_back("worker.user@0", old.generation).await;
     let ours = || std::fs::read_to_string(away.join("supervisor.log")).unwrap();
     let look = async {
-        while !["log cannot be opened, its lines come here", "nowhere to write"].iter().all(|line| ours().contains(line)) {
-            // Polling, because this is a file.
+        while !["log cannot be opened, using the supervisor's log", "nowhere to write"].iter().all(|line| ours().contains(line)) {
+            // Poll, because nothing signals a change of the file.
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -182,8 +182,7 @@ async fn row_51_the_control_socket_is_for_us_and_our_group() {
     assert_eq!(mode(&node.runtime().join("control.sock")) & 0o117, 0, "not for others");
 }
 
-/// Another program has deleted everything in the runtime folder. The sockets and the record are created again, and the daemons and their
-/// links keep running.
+/// Another program has deleted everything in the runtime folder. The sockets and the state file are created again, and the daemons keep running.
 #[tokio::test]
 async fn row_50_a_cleaned_runtime_folder_is_made_again() {
     // The sandbox is off: the test creates the folder of the faults again, and the sandbox rules of running daemons would only allow the

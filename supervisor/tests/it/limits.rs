@@ -80,7 +80,7 @@ async fn row_30_a_fork_that_fails_is_tried_again_and_disturbs_nobody() {
     let refused = |i: &InstanceStatus| i.crash_loop && i.state() == State::Backoff && i.why.contains("spawn:EAGAIN");
     let waits = node.wait_instance("worker.user@0", "refused by the kernel again and again", refused).await;
     assert!(waits.why.contains("RLIMIT_NPROC") && waits.why.contains("next try in"), "{}", waits.why);
-    // Other work of the supervisor needs a thread as well. It must succeed although no thread can be started.
+    // Reading events and reloading normally use a new thread. They must succeed although no thread can be started.
     let events = node.must_wkctl(&["events"]).await;
     assert!(events.contains("spawn:EAGAIN") && events.contains("RLIMIT_NPROC"), "{events}");
     node.signal_supervisor(Signal::SIGHUP);
@@ -124,7 +124,8 @@ fn turned_away(node: &Node) -> usize {
     std::fs::read_to_string(node.dir().join("logs/supervisor.log")).unwrap().matches("accept failed").count()
 }
 
-/// Connections use all free descriptors. Those kept in reserve are enough to replace dead daemons, even daemons with public listeners.
+/// Uses up all free descriptors with connections. The reserved descriptors must be enough to replace dead daemons, even daemons with public
+/// listeners.
 async fn replaced_without_a_free_descriptor(dead: &[&str]) {
     let node = Node::start().await;
     let mut watch = Watch::open(&node).await;
@@ -137,10 +138,10 @@ async fn replaced_without_a_free_descriptor(dead: &[&str]) {
     while turned_away(&node) == 0 {
         assert!(began.elapsed() < PATIENCE, "{} callers:\n{}", callers.len(), node.out());
         callers.push(UnixStream::connect(node.runtime().join("control.sock")).unwrap());
-        // Polling, because this is a file.
+        // Poll, because nothing signals a change of the file.
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    // Stop the supervisor meanwhile, so that it learns of all these deaths at the same time.
+    // Pause the supervisor during the kills, so that it learns of all these deaths at the same time.
     node.hang_supervisor();
     dead.iter().for_each(|name| signal_known(&before, name, Signal::SIGKILL));
     node.signal_supervisor(Signal::SIGCONT);

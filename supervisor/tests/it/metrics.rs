@@ -1,4 +1,4 @@
-//! Tests of the metrics page of a real supervisor, after the events that it counts.
+//! Causes starts, crashes and stops on a real supervisor, and checks that its metrics count them.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests: a failure here is a failure of the test")]
 
@@ -41,7 +41,7 @@ async fn a_start_is_timed_in_its_phases() {
     let total = value(&page, "wk_supervisor_start_seconds_sum", &[("daemon", "api"), ("phase", "total")]);
     let phases = ["exec", "init", "wait", "handshake"];
     let sum: f64 = phases.iter().map(|p| value(&page, "wk_supervisor_start_seconds_sum", &[("daemon", "api"), ("phase", p)])).sum();
-    assert!((total - sum).abs() < 1e-6 && total > 0.0, "the phases are the whole: {total} {sum}");
+    assert!((total - sum).abs() < 1e-6 && total > 0.0, "the phases add up to the total: {total} {sum}");
     assert_eq!(value(&page, "wk_supervisor_op_seconds_count", &[("op", "start"), ("result", "ok")]), 1.0);
     for family in ["wk_supervisor_restarts_total", "wk_supervisor_instance_cpu_seconds_total", "wk_supervisor_events_dropped_total"] {
         assert_eq!(page.matches(&format!("# TYPE {family} counter\n")).count(), 1, "{family}");
@@ -104,7 +104,7 @@ async fn operations_stops_and_kills_at_a_deadline_are_timed() {
     assert_eq!(value(&page(&node).await, "wk_supervisor_adopted_total", &[("instance", "supervisor")]), 8.0);
 }
 
-/// This takes more than ten seconds, because the first liveness checks come only then.
+/// This takes more than ten seconds, because the first liveness checks only run after ten seconds.
 #[tokio::test]
 async fn liveness_is_timed_and_its_misses_are_counted() {
     let node = Node::start().await;

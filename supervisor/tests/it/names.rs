@@ -31,7 +31,7 @@ fn on(runtime: &Path, rest: &str) -> Vec<String> {
     bash(&format!("wkctl --runtime {} {rest}", runtime.display()))
 }
 
-/// Waits until these candidates are offered. On a busy machine the supervisor may not answer within the half second of one completion.
+/// Waits until these candidates are offered. On a busy machine the supervisor may not answer within the completion timeout of half a second.
 fn offers(runtime: &Path, rest: &str, wanted: &[&str]) {
     let (began, mut offered) = (Instant::now(), Vec::new());
     while offered != wanted {
@@ -65,7 +65,7 @@ async fn bash_completes_names_numbers_and_options() {
     let line = format!("wkctl --runtime {} why worker.push@", at.display());
     let (_, offered) = node.wkctl_says(&["complete", "--", &line], &["worker.push@0"]).await;
     assert_eq!(offered, "worker.push@0\tready\n");
-    // A supervisor that does not answer must not hold the shell.
+    // A supervisor that does not answer must not block the shell.
     node.hang_supervisor();
     assert!(on(&at, "why gate").contains(&"gateway".to_owned()));
     node.signal_supervisor(Signal::SIGCONT);

@@ -1,4 +1,4 @@
-//! Runs a supervisor with fault children in its own folder.
+//! Test harness: runs a supervisor in a temporary folder, with daemons that misbehave on request (`tests/fault-child`).
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "helpers of tests: a failure here is a failure of the test")]
 
@@ -17,7 +17,7 @@ use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1::supervisor_client::SupervisorClient;
 use wk_proto::supervisor::v1::{HelloRequest, InstanceStatus, Snapshot, StatusRequest};
 
-/// Folder of the faults, relative to that of the plan. It is in the runtime folder, where every daemon may write.
+/// Folder with the fault files of the daemons, relative to the test's folder. It is in the runtime folder, where every daemon may write.
 pub(crate) const FAULTS: &str = "r/1001/faults";
 
 /// Timeout of every wait. A busy machine needs a few seconds.
@@ -142,7 +142,7 @@ impl Node {
     pub(crate) async fn said(&self, text: &str) {
         let look = async {
             while !self.out().contains(text) {
-                // Polling, because this is a file.
+                // Poll, because nothing signals a change of the file.
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
@@ -159,14 +159,14 @@ impl Node {
         text.lines().filter_map(split).collect()
     }
 
-    /// Waits until `find` returns something for the recorded events. Children may write them later than the supervisor continues.
+    /// Waits until `find` returns something for the recorded events. A child may write an event after the supervisor has already moved on.
     pub(crate) async fn seen<T>(&self, what: &str, find: impl Fn(&[(String, String, String)]) -> Option<T>) -> T {
         let look = async {
             loop {
                 if let Some(found) = find(&self.events()) {
                     return found;
                 }
-                // Polling, because this is a file.
+                // Poll, because nothing signals a change of the file.
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
@@ -272,7 +272,7 @@ impl Node {
         assert!(tokio::time::timeout(PATIENCE, look).await.is_ok(), "{pid} lives:\n{}", self.out());
     }
 
-    /// Waits until the supervisor runs another program than the one with the number `before`.
+    /// Waits until the supervisor has executed a new program, so that its `exec` id differs from `before`.
     pub(crate) async fn seen_exec(&self, before: u64) {
         let look = async {
             loop {

@@ -5,16 +5,16 @@ use wk_proto::supervisor::v1::Snapshot;
 
 use crate::node::{FAULTS, Plan, edit};
 
-/// Faster liveness checks. With the default values they need longer than the 15 s after which unanswered pings end the health connection, so the
-/// reason would be a lost connection.
+/// Faster liveness checks. With the defaults, unanswered pings would end the health connection first (after 15 s), and the reported reason
+/// would be a lost connection.
 const QUICK: &str = "liveness: {period: 1500ms, timeout: 1s, failures: 2}";
 
 fn pids(status: &Snapshot) -> Vec<(String, u32, u32)> {
     status.instances.iter().map(|i| (i.name.clone(), i.pid, i.restarts)).collect()
 }
 
-/// The executor of a daemon is blocked, and no other daemon reports it, so only liveness checks can find it. Their settings come with a reload, which
-/// restarts nothing.
+/// The executor of a daemon is blocked, and no other daemon reports it, so only liveness checks can find it. A reload changes their
+/// settings without restarting anything.
 #[tokio::test]
 async fn row_12_liveness_checks_follow_a_reload_and_find_a_hang() {
     let node = Plan::new("").fault("worker.user@0", "hang-on-usr1 once").spawn();
@@ -50,8 +50,7 @@ async fn row_15_a_crash_loop_has_the_pauses_of_its_policy() {
     node.wait("ready", |s| s.overall == "ready").await;
     node.fault("api@0", "crash=1");
     node.signal("api@0", Signal::SIGKILL).await;
-    // This is the number of restarts that the common limit allows at once. With the default pauses they would take about 80 s, longer than the test
-    // waits.
+    // The node's rate limit allows 11 restarts without a delay. With the default pauses they would take about 80 s, longer than the test waits.
     node.wait_instance("api@0", "restarted", |i| i.restarts >= 11 && i.crash_loop).await;
     let why: serde_json::Value = serde_json::from_str(&node.must_wkctl(&["why", "api", "-o", "json"]).await).unwrap();
     assert_eq!((&why["backoff_ms"], &why["backoff_jitter"]), (&serde_json::json!([20, 20, 20, 20, 20, 20]), &serde_json::json!(0.0)));

@@ -1,4 +1,4 @@
-//! Tests that instances with an old configuration stay marked, even after the supervisor was replaced.
+//! Tests that instances with an old configuration stay marked as `pending restart`, even after the supervisor was replaced.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -79,7 +79,7 @@ async fn what_waits_for_the_next_supervisor_reaches_no_generation_before() {
     let status = node.wait("ready again", |s| s.overall == "ready").await;
     assert_eq!((status.instances.len(), status.waiting_keys.len()), (after.instances.len(), 2), "exchanged");
     assert!(node.must_wkctl(&["reload"]).await.contains(waits), "they still wait");
-    // A new supervisor applies these keys: all pools get one common process, and all other instances are marked.
+    // A new supervisor applies these keys: all pools get one common process, and all other instances are marked as `pending restart`.
     node.replace_killed_supervisor().await;
     let together = |s: &Snapshot| s.overall == "ready" && s.instances.iter().all(|i| !i.name.starts_with("worker.channel"));
     let status = node.wait("followed", together).await;

@@ -1,4 +1,4 @@
-//! Tests where files are: relative folders in the configuration, and logs that are moved away while daemons write to them.
+//! Tests the locations of files: relative folders in the configuration, and logs that are moved away while daemons write to them.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -46,7 +46,7 @@ async fn in_place(node: &Node, log: &str, pid: u32) {
     let (path, written) = (node.dir().join("logs").join(log), format!("/proc/{pid}/fd/2"));
     let look = async {
         while inode(&path).is_none_or(|now| Some(now) != inode(Path::new(&written))) {
-            // Polling, because this is a file.
+            // Poll, because nothing signals a change of the file.
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -76,7 +76,7 @@ async fn logs_that_were_moved_away_come_back_while_they_are_written() {
         node.must_wkctl(&["restart", "api"]).await;
         let look = async {
             while fs::metadata(logs.join("supervisor.log")).unwrap().len() == 0 {
-                // Polling, because this is a file.
+                // Poll, because nothing signals a change of the file.
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };

@@ -7,7 +7,8 @@ use wk_proto::node::v1::State;
 
 use crate::node::{FAULTS, Plan};
 
-/// The kernel ends the daemon, and the next supervisor waits for its end. There are never two processes, and no crash is counted.
+/// With `orphans: kill`, the kernel sends the daemon SIGTERM when its supervisor dies. The next supervisor waits until it has exited before
+/// starting a new process, and counts no crash.
 #[tokio::test]
 async fn row_41_a_daemon_of_policy_kill_leaves_with_its_supervisor() {
     let plan = Plan::new("supervisor:\n  daemons:\n    worker.user: {orphans: kill}").fault("worker.user@0", "drain=1500");
@@ -57,7 +58,7 @@ async fn a_crash_loop_ends_the_node_with_101_where_the_policy_says_so() {
     let events = std::fs::read_to_string(node.dir().join("logs/events.jsonl")).unwrap();
     let told: Vec<&str> = events.lines().filter(|l| l.contains(r#""kind":"crash-loop""#)).collect();
     assert!(told.len() == 2 && told[0].contains("5 crashes within 60 s") && told[1].contains("the node ends"), "{told:#?}");
-    // The next start begins the whole node again.
+    // The next supervisor starts the whole node again.
     std::fs::remove_file(node.dir().join(FAULTS).join("api@0")).unwrap();
     node.spawn_supervisor();
     node.wait("ready", |s| s.overall == "ready").await;

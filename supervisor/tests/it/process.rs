@@ -68,7 +68,7 @@ async fn dies_with_its_daemon(plan: Plan) -> Node {
 #[tokio::test]
 async fn row_24_grandchildren_do_not_outlive_their_parent() {
     let node = dies_with_its_daemon(Plan::new("")).await;
-    assert!(node.status().await.containment.starts_with("process groups"), "the weaker way is named");
+    assert!(node.status().await.containment.starts_with("process groups"), "the fallback is shown");
 }
 
 #[tokio::test]
@@ -139,7 +139,7 @@ async fn row_19_a_daemon_that_leaves_the_foreground_is_refused() {
     node.wait_gone(grandchild(&node).await).await;
 }
 
-/// Orphans become children of the supervisor, which reaps them. It must not take the exit status of a daemon away.
+/// Orphans become children of the supervisor, which reaps them. Reaping them must not discard the exit status of a daemon.
 #[tokio::test]
 async fn row_38_unknown_zombies_are_reaped() {
     let node = Plan::new("").fault("worker.user@0", "orphan exit-on-usr1=42 once").fault("api@0", "orphan").spawn();
@@ -197,8 +197,7 @@ async fn row_29_few_descriptors_refuse_a_scale_and_keep_the_watch() {
     node.wait_back("gateway@0", old.generation).await;
 }
 
-/// Paths that a gateway and a cluster daemon try to write: the store, the configuration, and the folder of items that have killed
-/// receivers.
+/// Paths that a gateway and a cluster daemon try to write: the store, the configuration, and the quarantine for items that crashed a daemon.
 const PLACES: [&str; 3] = ["data/cluster/x", "wukongim.yaml", "data/quarantine/x"];
 
 /// Returns which of [`PLACES`] an instance could write.

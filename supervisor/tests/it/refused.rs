@@ -1,4 +1,4 @@
-//! Tests of an invalid configuration while daemons are running. They always have a supervisor (catalogue rows 40, 52 and 71).
+//! Tests of an invalid configuration while daemons are running. The daemons must never be left without a supervisor (catalogue rows 40, 52 and 71).
 
 use std::process::Stdio;
 
@@ -30,8 +30,8 @@ async fn row_52_a_refused_configuration_leaves_the_old_supervisor_going_on() {
     assert!(output.status.code() == Some(78) && said.contains("connIdleTime") && said.contains("the old supervisor goes on"), "{output:?}");
     assert_eq!(lives(&ready(&node).await), lives(&before));
     node.must_wkctl(&["restart", "worker.user"]).await;
-    // A changed node id waits for a new supervisor process. After this exchange, the supervisor still finds its daemons in their old
-    // folder.
+    // A changed node id only takes effect in a new supervisor process. After `wkctl reexec`, the supervisor still finds its daemons in
+    // their old folder.
     let before = ready(&node).await;
     edit(&node, "connIdleTime: ninety", "cluster:\n  nodeId: 1002");
     node.must_wkctl(&["reexec"]).await;
@@ -47,7 +47,7 @@ async fn row_40_a_refused_configuration_does_not_keep_a_successor_from_its_daemo
     node.replace_killed_supervisor().await;
     let second = succeeded(&node, &first).await;
     assert_eq!(lives(&second), lives(&first), "{}", node.out());
-    node.said("what held before holds").await;
+    node.said("the previous configuration stays in use").await;
     let refused = node.out().lines().filter(|l| l.contains("configuration refused") && l.contains("wkctl reload")).count();
     assert_eq!(refused, 1, "{}", node.out());
     assert!(first.config_refused.is_empty() && second.config_refused.contains("wkctl reload"), "{second:?}");

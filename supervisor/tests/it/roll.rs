@@ -1,4 +1,4 @@
-//! Tests of rolls with added slots, with real processes.
+//! Tests rolling restarts that add temporary slots (`--surge`), with real processes.
 
 use nix::sys::signal::Signal;
 use wk_proto::node::v1::State;
@@ -49,7 +49,7 @@ async fn a_bad_added_one_ends_the_roll_before_anybody_was_replaced() {
     let output = node.wkctl(&ROLL).await;
     let err = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(8), "{output:?}");
-    assert!(err.contains("worker.channel@2 failed: exit 3") && err.contains("the added worker.channel@2 goes again"), "{err}");
+    assert!(err.contains("worker.channel@2 failed: exit 3") && err.contains("the added worker.channel@2 is removed"), "{err}");
     assert!(String::from_utf8_lossy(&output.stdout).contains("| bad version"), "{output:?}");
     let status = node.wait("as before", |s| channel(s).len() == 2).await;
     assert_eq!(channel(&status), [1, 1]);

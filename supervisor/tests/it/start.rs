@@ -41,7 +41,7 @@ async fn prints_the_timing_table() {
     assert!(!critical.is_empty(), "{table}");
     let timing = node.status().await.timing.unwrap();
     let last = timing.rows.iter().filter(|r| r.critical).map(|r| r.ready_at_us).max();
-    assert_eq!(last, Some(timing.total_us), "the chain ends with the one that was waited for: {table}");
+    assert_eq!(last, Some(timing.total_us), "the critical chain ends at the total: {table}");
     for row in &timing.rows {
         assert_eq!(row.wait_us + row.own_us, row.ready_at_us, "{row:?}");
     }
@@ -97,7 +97,7 @@ async fn a_full_disk_holds_back_the_table_and_nothing_else() {
     };
     let (scaled, ()) = tokio::join!(scale, repair);
     assert!(scaled.status.success(), "{scaled:?}");
-    assert_eq!(node.out().matches("hear nothing of a change").count(), 1, "{}", node.out());
+    assert_eq!(node.out().matches("get no new node table").count(), 1, "{}", node.out());
 }
 
 /// Catalogue row 9.
@@ -109,7 +109,7 @@ async fn rolls_back_a_part_that_is_never_ready() {
     assert!(text.contains("worker.user@0 failed: not ready before the start timeout"), "{text}");
 }
 
-/// This node is up before the other nodes.
+/// This node starts before the other nodes of its cluster, and waits for them.
 #[tokio::test]
 async fn waits_for_other_machines_beyond_its_start_timeout_and_names_them() {
     let plan = Plan::new("supervisor:\n  daemons:\n    cluster: {startTimeout: 5s, startTimeoutMax: 5s}");
@@ -133,7 +133,7 @@ async fn another_configuration_is_tried_at_once_by_a_start_that_waits() {
     node.said("cluster@0 waits for node 2").await;
     edit(&node, "of another cluster", "what the nodes share");
     let said = node.must_wkctl(&["reload", "--apply"]).await;
-    assert!(said.contains("had not started yet and begin anew with it"), "{said}");
+    assert!(said.contains("were still starting and restart with it"), "{said}");
     let status = node.wait("ready", |s| s.overall == "ready").await;
     assert!(status.instances.iter().all(|i| i.generation == 2 && i.restarts == 0 && i.pending_restart.is_empty()), "{status:?}");
     // A waiting start ends as soon as the node is stopped.

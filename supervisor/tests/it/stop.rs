@@ -54,14 +54,14 @@ async fn row_58_a_second_signal_shortens_the_deadline_of_who_ignores_the_first()
     assert!(node.leftovers().is_empty());
 }
 
-/// Five daemons ignore SIGTERM. After a second signal each of them would still take one second.
+/// Five daemons ignore SIGTERM. After a second signal, each would still take one second to stop. The third signal kills them at once.
 #[tokio::test]
 async fn row_58_a_third_signal_kills() {
     let deaf = ["cluster@0", "gateway@0", "api@0", "worker.user@0", "plugin-host@0"];
     let mut node = deaf.iter().fold(Plan::new(""), |plan, name| plan.fault(name, "ignore-term")).spawn();
     node.wait("ready", |s| s.overall == "ready").await;
     // Signals of the same kind are not queued, so wait until each one was handled.
-    for said in ["stopping: again for deadlines of 1 s", "stopping fast: again to kill"] {
+    for said in ["stopping: signal again for deadlines of 1 s", "stopping fast: signal again to kill"] {
         node.signal_supervisor(Signal::SIGTERM);
         node.said(said).await;
     }
@@ -83,7 +83,7 @@ async fn row_20_a_stopped_daemon_is_woken_to_drain() {
     assert!(!node.out().contains("hang"), "{}", node.out());
 }
 
-/// Work that does not end is counted, and the stop continues.
+/// Unfinished work is reported as lost, and the stop continues.
 #[tokio::test]
 async fn counts_what_is_lost() {
     let plan = Plan::new("").fault("worker.channel@0", "unsettled=3");

@@ -1,4 +1,4 @@
-//! Tests of `wkctl` on a terminal, by the content of the screen.
+//! Runs `wkctl` on a pseudo terminal and checks the content of the screen.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests: a failure here is a failure of the test")]
 
@@ -47,7 +47,7 @@ impl Person {
         command.arg("--runtime").arg(node.runtime()).args(args).stdin(Stdio::null()).stdout(slave.try_clone().unwrap()).stderr(slave);
         let child = command.kill_on_drop(true).spawn().unwrap();
         let (tell, written) = mpsc::channel(64);
-        // The thread ends when the other end of the terminal is closed everywhere.
+        // The thread ends when all descriptors of the terminal's other end are closed.
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok(length @ 1..) = master.read(&mut buffer) {
@@ -103,7 +103,7 @@ async fn the_progress_of_an_operation_names_who_holds_it_up() {
         pictures.extend(p.lines_with("waiting for worker.user@0 starting").into_iter().filter(|l| !l.contains("worker.push@0")));
         pictures.len() >= 3
     };
-    person.sees("who is slow, with three times", named).await;
+    person.sees("the slow instance, in three updates", named).await;
     let progress = person.lines_with("waiting for");
     assert_eq!(progress.len(), 1, "one line that is written again: {:#?}", person.lines());
     node.fault("worker.user@0", "");

@@ -1,4 +1,4 @@
-//! Finds the control group that systemd has delegated to the supervisor, and the leaf in which the supervisor runs.
+//! Finds the control group that systemd has delegated to the supervisor, and the child group (*leaf*) in which the supervisor runs.
 //!
 //! A group that passes controllers to its children cannot contain processes (kernel rule "no internal processes"). Since systemd 254 the
 //! supervisor is started in a leaf (`DelegateSubgroup=`). Older versions start it in the delegated group itself. It then moves into a leaf
@@ -16,8 +16,8 @@ use procfs::process::Process;
 
 /// Leaf into which systemd puts the supervisor (`DelegateSubgroup=`).
 const GIVEN_LEAF: &str = "supervisor";
-/// Leaf into which the supervisor moves itself. It has another name, so that the controllers are disabled only where they would block the
-/// next start.
+/// Leaf into which the supervisor moves itself. Its name differs from [`GIVEN_LEAF`], so that [`take_back`] can see whether the controllers
+/// would block the next start.
 const MOVED_LEAF: &str = "supervisor-moved";
 /// Group of `ExecStopPost=` in a delegated unit. Source: systemd, `exec_params_get_cgroup_path`.
 const CONTROL_LEAF: &str = ".control";
@@ -40,7 +40,7 @@ pub(super) fn delegated() -> Result<PathBuf, String> {
 pub(super) fn vacate(base: &Path) -> io::Result<()> {
     if own_group().as_deref() != Some(base) {
         if own_group().is_some_and(|own| own == base.join(GIVEN_LEAF)) {
-            // A leftover of a supervisor from before an upgrade of systemd. It may not exist.
+            // Remove the leaf that a supervisor used before systemd was upgraded. It may not exist.
             drop(fs::remove_dir(base.join(MOVED_LEAF)));
         }
         return Ok(());
@@ -48,7 +48,7 @@ pub(super) fn vacate(base: &Path) -> io::Result<()> {
     sweep(base, &base.join(MOVED_LEAF))
 }
 
-/// Disables the controllers that a supervisor has enabled in a group in which systemd will start the next one.
+/// Disables the controllers of the delegated group, if systemd will start the next supervisor directly in that group.
 pub fn take_back() -> io::Result<()> {
     delegated().map_or(Ok(()), |base| take_back_from(&base))
 }
@@ -78,7 +78,7 @@ fn sweep(base: &Path, leaf: &Path) -> io::Result<()> {
             }
         }
     }
-    Err(io::Error::other("processes are born there all the time"))
+    Err(io::Error::other("new processes keep appearing in the group"))
 }
 
 /// Groups that may be the delegated one, as seen from a process of the unit.

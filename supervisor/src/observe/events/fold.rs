@@ -1,4 +1,4 @@
-//! Combines the events of a crash loop, so that repeated ones are counted and not written. Pure: the time is an argument.
+//! Combines the events of a crash loop, so that repeated ones are counted and not written. It does no I/O, and the caller passes the time.
 //!
 //! The first crashes with the same cause are written in full, with all events between them. After that, one crash a minute is written, with
 //! the number of the others. A state is written only when the instance has stayed in it for a while.
@@ -10,7 +10,7 @@ use wk_proto::supervisor::v1 as pb;
 
 use crate::limits::CRASH_LOOP_COUNT;
 
-/// Crashes with a longer time between them are no loop. This is longer than the longest restart pause and a start together.
+/// Crashes that are further apart than this do not count as a loop. This is longer than the longest restart pause and a start together.
 const GAP: Duration = Duration::from_secs(120);
 /// Pause between two written crashes of a loop.
 const EVERY: Duration = Duration::from_secs(60);
@@ -23,12 +23,13 @@ enum Step {
     Crash,
     /// The instance is between two crashes.
     Between,
-    /// The loop has ended, by a command or because the instance was given up.
+    /// The loop has ended, by a command or because the instance is no longer restarted.
     Over,
 }
 
 impl Step {
-    /// `same`: the event has the same cause as the crashes. Then an end by the supervisor is part of the loop too.
+    /// `same`: the event has the same cause as the crashes. In that case, the states in which the supervisor ends the process also belong
+    /// to the loop.
     fn of(state: &str, same: bool) -> Self {
         match state {
             "backoff" => Self::Crash,
@@ -213,7 +214,7 @@ mod tests {
         for _ in 0..125 {
             log.crash("exit", 28, 2);
         }
-        // 5 are written in full, then 60 of the 120 within an hour.
+        // The first 5 crashes are all written. Of the next 120, which take an hour, one per minute is written.
         assert_eq!((log.count("backoff"), log.count("ready")), (5 + 60, 4), "{:?}", log.told);
         assert_eq!(log.told.last().unwrap().1, "because (1 more like it in 60 s)");
     }
@@ -232,7 +233,7 @@ mod tests {
         assert_eq!(log.fold.next(), None);
         log.pass(200);
         log.hear("backoff", "exit");
-        assert_eq!(log.count("backoff"), 7, "long after: another story");
+        assert_eq!(log.count("backoff"), 7, "a much later crash is not part of the loop");
     }
 
     #[test]
@@ -249,7 +250,7 @@ mod tests {
         for round in 0..40 {
             log.crash(if round % 2 == 0 { "exit" } else { "signal" }, 1, 1);
         }
-        assert_eq!((log.count("backoff"), log.count("ready")), (40, 40), "each of them is news");
+        assert_eq!((log.count("backoff"), log.count("ready")), (40, 40), "each change of cause is written");
     }
 
     #[test]

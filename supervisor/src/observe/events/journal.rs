@@ -1,8 +1,8 @@
 //! Writes events to the systemd journal as native entries, with fields to filter by. Each kind has a message id, which the catalog
 //! (`systemd/wukongim.catalog`) explains with `journalctl -x`. Source: systemd.io, "Native Journal Protocol".
 //!
-//! Each event is one datagram. A separate thread sends it, so nothing else waits for the journal. Lost entries are counted, and the event
-//! file has all of them.
+//! Each event is one datagram. A separate thread sends it, so nothing else waits for the journal. Entries that cannot be sent are counted.
+//! The event file still has them.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -20,7 +20,7 @@ use crate::outlet::Outlet;
 
 /// Socket of the journal.
 const SOCKET: &str = "/run/systemd/journal/socket";
-/// Identifier of the entries. Lines of standard output have the same.
+/// Syslog identifier of the entries. The journal uses the same one for lines of standard output.
 const IDENTIFIER: &str = "wksupervisor";
 /// Message id for an instance that entered another state.
 const STATE: &str = "56d289f2546c4440b6c2721749e1020b";

@@ -1,9 +1,8 @@
 //! Restores logs that were removed or moved away, by hand or by logrotate, so that new lines are soon in the usual place again.
 //!
 //! A daemon keeps its log open, so it goes on writing to the old file. Its sandbox does not let it open another one (`engine/sandbox.rs`).
-//! Therefore the supervisor opens the new file and sends its descriptor to the socket `log` of the generation. The daemon then uses it as
-//! its standard output and error. The kernel reports changes in the folder. Where it cannot, the regular check of log sizes finds moved
-//! logs.
+//! Therefore the supervisor opens the new file and sends its descriptor to the daemon's `log` socket. The daemon then uses it as its
+//! standard output and error. Moved logs are detected with inotify or, if that is not available, by the regular check of log sizes.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, IoSlice};
@@ -20,7 +19,7 @@ use crate::config::Config;
 use crate::engine::Snapshot;
 use crate::engine::sys;
 
-/// Pause after a change. Usually all logs are moved together, and logrotate creates the new files itself.
+/// Wait this long after a change, because usually all logs are moved together, and logrotate creates the new files itself.
 const SETTLE: Duration = Duration::from_millis(200);
 
 /// A log and the process that writes to it.
@@ -72,7 +71,7 @@ impl Folder {
         }
     }
 
-    /// Cancel-safe: events that were not read are reported again.
+    /// Waits for a change in the folder. Cancel-safe: events that were not read are reported again.
     pub(super) async fn changed(&self) {
         let told = async {
             let events = self.events.as_ref()?;

@@ -1,4 +1,4 @@
-//! Decides which messages to send to systemd, from the state of the node. No clock, no socket.
+//! Decides which messages to send to systemd, from the state of the node. It uses no clock and no socket.
 
 use std::time::{Duration, Instant};
 
@@ -38,13 +38,13 @@ pub(super) struct Messages {
 }
 
 impl Messages {
-    /// `STOPPING=1`, at the first call.
+    /// Returns `STOPPING=1` on the first call only.
     pub(super) fn stopping(&mut self) -> Option<String> {
         (!std::mem::replace(&mut self.stopping, true)).then(|| "STOPPING=1\n".to_owned())
     }
 
-    /// `RELOADING=1`. `None` before the first `READY=1`, because the `READY=1` after a reload would wrongly say that clients are served.
-    /// `None` during a stop too.
+    /// Returns `RELOADING=1`. Returns `None` during a stop and before the first `READY=1`, because the `READY=1` that ends a reload would
+    /// wrongly say that clients are served.
     pub(super) fn reloading(&mut self, at: u64) -> Option<String> {
         self.reloading = self.ready && !self.stopping;
         self.reloading.then(|| format!("RELOADING=1\nMONOTONIC_USEC={at}\n"))
@@ -82,7 +82,7 @@ impl Messages {
         [status, extension].into_iter().flatten().min()
     }
 
-    /// Requests more time while a start or stop makes progress, waits for other machines, or has a deadline of the supervisor.
+    /// Requests more time while a start or stop makes progress, waits for other machines, or is limited by one of the supervisor's own deadlines.
     fn extend(&mut self, now: Instant, snapshot: &Snapshot, bounded: bool) -> Option<String> {
         if !self.under_way || self.extended.is_some_and(|at| now < at + EVERY) {
             return None;
@@ -182,7 +182,7 @@ mod tests {
         messages.turn(start, &waiting, false);
         for hour in 1..9 {
             let said = messages.turn(start + EVERY * 3_600 * hour, &waiting, false);
-            assert_eq!(said, [more_time()], "nothing changes, and systemd is to wait on");
+            assert_eq!(said, [more_time()], "nothing changes, but systemd must keep waiting");
         }
         assert_eq!(status(&waiting), "0/2 ready · cluster@0 waits for node 2 · restarts 2");
     }

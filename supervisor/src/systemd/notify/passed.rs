@@ -1,4 +1,4 @@
-//! Descriptors passed by systemd: from a socket unit, or stored there by an earlier supervisor.
+//! Descriptors passed by systemd: from a socket unit, or stored in systemd by an earlier supervisor.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +14,7 @@ use crate::engine::sys;
 
 /// First passed descriptor. Source: sd_listen_fds(3).
 const FIRST_FD: i32 = 3;
-/// Most descriptors that are accepted.
+/// Maximum number of passed descriptors.
 const FDS_MAX: i32 = 1024;
 /// Prefix for the name of a public listener that the supervisor has stored: `l.<name>`.
 const LISTENER: &str = "l.";
@@ -55,7 +55,8 @@ impl Passed {
         format!("{CHILD}{name}")
     }
 
-    /// Finds a public listener: one of a socket unit, by name or port, or a stored one if it still has the configured address.
+    /// Finds a public listener. A listener of a socket unit matches by name or port. A stored listener matches if it still has the
+    /// configured address.
     #[must_use]
     pub fn listener(&mut self, wanted: &PublicAddr) -> Option<TcpListener> {
         let stored = Self::listener_name(wanted.name);

@@ -1,4 +1,4 @@
-//! The plan of a roll or partial restart.
+//! Plans the dry run of a rolling restart, or of a restart of single daemons.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -42,8 +42,8 @@ impl Draft<'_> {
 }
 
 impl Table {
-    /// Order in which instances are replaced. With added slots, instances that are not ready come first, because until then nothing can
-    /// move to the added slots.
+    /// Order in which instances are replaced. With `--surge`, instances that are not ready come first, because work can only move to the
+    /// extra slots when the whole pool is ready.
     pub(in super::super) fn turn_order(&self, targets: &BTreeSet<InstanceName>, surge: u32) -> Vec<InstanceName> {
         let mut queue: Vec<InstanceName> = targets.iter().copied().collect();
         if surge > 0 {
@@ -71,7 +71,7 @@ impl Table {
             let extra = surges.get(&daemon).map(|slots| added(daemon, self.slots(daemon), slots - self.slots(daemon)));
             let absent: Vec<InstanceName> = pool.extract_if(.., |n| extra.is_some() && !self.is_ready(*n)).collect();
             for name in absent {
-                draft.prove(format!("replace {name}"), &name.to_string(), daemon, "it is not ready, so it is not missed");
+                draft.prove(format!("replace {name}"), &name.to_string(), daemon, "it is not ready, so no capacity is lost");
             }
             if let Some(extra) = extra.as_ref().filter(|_| !pool.is_empty()) {
                 draft.prove(format!("add {extra}"), extra, daemon, "");
@@ -90,7 +90,7 @@ impl Table {
         let mut plan = PlanReply { total_us: draft.at.map(micros), ..draft.plan };
         plan.summary = "stops at the first one that is bad; the rest stays as it is".into();
         if !surges.is_empty() {
-            plan.summary = format!("never less ready than configured; {}", plan.summary);
+            plan.summary = format!("the configured number stays ready; {}", plan.summary);
         }
         if !kept.is_empty() {
             plan.summary = format!("canary: ends there; left as they are: {}", list(kept));

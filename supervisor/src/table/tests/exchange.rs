@@ -1,4 +1,4 @@
-//! Rolls of a daemon that can exchange its program and keep its clients.
+//! Tests rolling restarts of a daemon that can exchange its program and keep its clients.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use wk_proto::lifecycle::v1::ActivateReply;
 
 use super::*;
 
-/// A ready node whose gateway can hand over its clients, with this result of the exchange.
+/// Creates a ready node whose gateway can hand over its clients. Each exchange ends with `outcome`.
 fn ready(outcome: Option<Exchanged>) -> World {
     let mut world = World::new();
     world.start();

@@ -1,4 +1,4 @@
-//! Rows of the fault catalogue that need no real processes. The tests control the time.
+//! Tests the rows of the fault catalogue (`docs/faults.md`) that need no real processes. Time is simulated.
 
 use super::*;
 
@@ -35,7 +35,7 @@ fn row_10_a_slow_start_that_works_gets_more_time_up_to_its_maximum() {
     world.busy.push(cluster);
     world.start();
     world.pass(300_000);
-    assert_eq!(world.state(cluster), State::Starting, "five times its timeout, and it works");
+    assert_eq!(world.state(cluster), State::Starting, "long after its timeout, it still makes progress");
     assert!(world.table.view(world.now, cluster).unwrap().why.contains("still working"));
     world.fact(cluster, Fact::Serving(true));
     world.pass(5_000);
@@ -158,7 +158,7 @@ fn row_23_the_store_is_not_killed_while_it_flushes() {
     world.busy.push(cluster);
     world.begin(Kind::Stop, &[], Flags::default()).unwrap();
     world.pass(200_000);
-    assert_eq!(world.state(cluster), State::Draining, "nearly seven times its deadline, and it works");
+    assert_eq!(world.state(cluster), State::Draining, "long after its deadline, it still makes progress");
     // A second signal shortens deadlines, but does not interrupt a flush.
     world.begin(Kind::Stop, &[], Flags { fast: true, ..Flags::default() }).unwrap();
     world.pass(20_000);
@@ -170,7 +170,7 @@ fn row_23_the_store_is_not_killed_while_it_flushes() {
     assert_eq!(world.state(cluster), State::Draining);
     world.syncing.clear();
     world.pass(10_000);
-    assert_eq!((world.state(cluster), world.last().code()), (State::Down, 0), "it did nothing any more");
+    assert_eq!((world.state(cluster), world.last().code()), (State::Down, 0), "it made no more progress");
 }
 
 #[test]
@@ -252,7 +252,7 @@ fn row_76_a_degraded_daemon_names_who_is_away_and_the_chain_follows() {
     assert_eq!(why(&world, gateway), "says it cannot take work: cluster@0 is failed");
     assert_eq!(why(&world, api), "says it cannot take work: cluster@0 is failed, gateway@0 is degraded");
     let chain: Vec<InstanceName> = world.table.chain(world.now, api).iter().map(|v| v.name).collect();
-    assert_eq!(chain, [api, cluster], "what failed explains more than what suffers from it");
+    assert_eq!(chain, [api, cluster], "the chain leads to the failed daemon, not to a degraded one");
 }
 
 #[test]
@@ -262,9 +262,9 @@ fn row_6_want_of_memory_waits_one_step_longer() {
     let user = at(Daemon::Worker(Pool::User));
     world.die(user.daemon, Exit::OutOfMemory);
     let view = world.table.view(world.now, user).unwrap();
-    assert_eq!(view.state, State::Backoff, "a first crash of another kind is repaired at once");
+    assert_eq!(view.state, State::Backoff, "other first crashes are restarted without a pause");
     assert!(view.why.contains("out of memory"), "{}", view.why);
-    assert!(world.table.was_killed(user), "the next life is told that nothing it did is to blame");
+    assert!(world.table.was_killed(user), "the next process is told that the last one was killed");
     world.pass(5_000);
     assert_eq!(world.state(user), State::Ready);
 }
@@ -301,9 +301,9 @@ fn row_1_exit_0_is_a_crash_unless_the_policy_says_otherwise() {
     world.die(user.daemon, Exit::Code(0));
     world.pass(60_000);
     let view = world.table.view(world.now, user).unwrap();
-    assert_eq!((view.state, view.restarts), (State::Exited, 0), "said, not restarted, and no crash");
+    assert_eq!((view.state, view.restarts), (State::Exited, 0), "it is not restarted, and no crash is counted");
     assert!(view.why.starts_with("exit 0"), "{}", view.why);
-    // This is not a failed start, and a start that waits for the instance does not fail either.
+    // The instance can be started again. If it exits with 0 during a start, that start does not fail.
     world.begin(Kind::Start, &["worker.user"], Flags::default()).unwrap();
     assert_eq!(world.state(user), State::Ready);
     world.mute.push(user);
@@ -313,7 +313,7 @@ fn row_1_exit_0_is_a_crash_unless_the_policy_says_otherwise() {
     world.die(user.daemon, Exit::Code(0));
     world.pass(5_000);
     assert_eq!((world.ended.len(), world.last().code()), (count + 1, 0), "{:?}", world.last());
-    assert!(world.last().message.contains("ended with 0 and left so by policy: worker.user@0"), "{:?}", world.last());
+    assert!(world.last().message.contains("exited with 0 and not restarted by policy: worker.user@0"), "{:?}", world.last());
 }
 
 #[test]
@@ -365,7 +365,7 @@ fn row_12_a_hang_is_dumped_before_it_is_killed_and_is_to_blame() {
         world.pass(900);
         assert_eq!((world.state(user), world.live.contains_key(&user)), (State::Stopping, true));
         world.pass(200);
-        assert_eq!(world.live.get(&user), None, "a second for its core");
+        assert_eq!(world.live.get(&user), None, "it had one second to dump core");
         assert_eq!(world.table.was_killed(user), blameless, "{probe:?}");
         world.pass(5_000);
         assert_eq!(world.state(user), State::Ready);
@@ -385,7 +385,7 @@ fn what_an_operator_kills_stays_dead_as_long_as_he_says_and_counts_no_crash() {
         world.pass(200);
         assert_eq!(world.state(at(CHANNEL)), State::Ready);
     }
-    // The announced kill was for one generation only. The next crash counts as usual, as the first one.
+    // An announced kill applies to one process only. The next crash counts as usual, as the first one.
     world.table.kill(at(CHANNEL), Duration::from_secs(5));
     world.begin(Kind::Restart, &["worker.channel"], Flags { cascade: true, ..Flags::default() }).unwrap();
     world.die(CHANNEL, killed);
@@ -393,7 +393,7 @@ fn what_an_operator_kills_stays_dead_as_long_as_he_says_and_counts_no_crash() {
     assert_eq!(world.state(at(CHANNEL)), State::Ready);
     assert_eq!(world.table.view(world.now, at(CHANNEL)).unwrap().restarts, 8);
 
-    // Nothing would start it again after a kill.
+    // A kill is refused if the instance would not be restarted.
     let name = BTreeSet::from([at(CHANNEL)]);
     assert!(world.table.come_back(&name).is_ok());
     world.table.hold(&["worker.channel".into()]).unwrap();

@@ -1,4 +1,4 @@
-//! Restarts and hangs with configured limits and pauses.
+//! Tests restarts and hang detection with configured limits and pauses.
 
 use wk_config::{BackoffPolicy, Exact};
 
@@ -16,7 +16,7 @@ fn spec(backoff: BackoffPolicy, failures: u16) -> Spec {
     spec
 }
 
-/// Any pauses that are valid in the configuration.
+/// Generates any valid backoff policy.
 pub(super) fn pauses() -> impl Strategy<Value = BackoffPolicy> {
     let ms = Duration::from_millis;
     let numbers = (1u64..20_000, 1.0..8.0f64, 1.0..100.0f64, 0.0..=1.0f64, 1_000u64..120_000);
@@ -29,7 +29,7 @@ pub(super) fn pauses() -> impl Strategy<Value = BackoffPolicy> {
     })
 }
 
-/// A node with any valid pauses.
+/// Generates a node with any valid backoff policy.
 pub(super) fn node() -> impl Strategy<Value = Spec> {
     (pauses(), 1u16..=5).prop_map(|(backoff, failures)| spec(backoff, failures))
 }
@@ -53,8 +53,8 @@ impl World {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// The first restart is immediate. The next pauses grow from the base by the factor up to the maximum, each within its jitter. After a
-    /// stable time, the restart is immediate again.
+    /// The first restart is immediate. Later pauses begin at `base` and grow by `factor` up to `cap`, with jitter. After the daemon has run
+    /// stably, the restart is immediate again.
     #[test]
     fn pauses_are_those_of_the_configuration(policy in pauses(), crashes in 1u32..9) {
         let mut world = World::of(spec(policy.clone(), 3));
@@ -72,7 +72,7 @@ proptest! {
         prop_assert_eq!(again, Duration::ZERO, "forgotten after {:?}", stable);
     }
 
-    /// As many misses in a row as configured are a hang, and one less is not. An answer resets the count.
+    /// The configured number of missed checks in a row counts as a hang, and one fewer does not. An answer resets the count.
     #[test]
     fn so_many_misses_are_a_hang(failures in 1u16..=100) {
         let mut world = World::of(spec(BackoffPolicy::default(), failures));

@@ -1,4 +1,4 @@
-//! Policies of single daemons: restart if not ready for too long, end together with the supervisor.
+//! Tests policies of single daemons, such as a restart after being unready for too long, or an end together with the supervisor.
 
 use super::*;
 use wk_config::Orphans;
@@ -29,7 +29,7 @@ fn row_11_who_cannot_take_work_for_too_long_is_restarted_when_its_policy_says_so
     world.fact(at(API), Fact::Serving(true));
     world.fact(at(API), Fact::Serving(false));
     world.pass(29_000);
-    assert_eq!((world.state(at(API)), generation(&world)), (State::Degraded, 1), "its clock begins anew");
+    assert_eq!((world.state(at(API)), generation(&world)), (State::Degraded, 1), "its timer starts again");
     world.pass(2_000);
     let view = world.table.view(world.now, at(API)).unwrap();
     assert_eq!((view.state, view.generation, view.restarts), (State::Ready, 2, 1));
@@ -58,7 +58,7 @@ fn row_11_who_is_held_is_left_alone() {
     assert_eq!((world.state(at(API)), generation(&world)), (State::Degraded, 1));
 }
 
-/// Table of a next supervisor with this graph. It finds every instance alive, or only the api dead.
+/// Simulates the next supervisor, which uses `spec`. It finds all instances alive, except the api if `alive` is false.
 fn successor(first: &World, spec: Spec, alive: bool) -> World {
     let mut next = World::of(spec);
     next.now = first.now;
@@ -97,7 +97,7 @@ fn row_41_a_bound_daemon_is_waited_for_and_its_end_is_no_crash() {
     world.die(API, Exit::Unknown);
     world.pass(100);
     let view = world.table.view(world.now, at(API)).unwrap();
-    assert_eq!((view.state, view.generation, view.restarts), (State::Ready, 2, 0), "it left while nobody watched");
+    assert_eq!((view.state, view.generation, view.restarts), (State::Ready, 2, 0), "it ended while no supervisor ran");
 }
 
 #[test]
@@ -108,14 +108,14 @@ fn row_41_a_changed_policy_holds_for_who_was_started_before_it() {
     first.start();
     let mut world = successor(&first, kill(), true);
     world.turn();
-    assert_eq!(world.stopped, [at(API)], "told by us");
+    assert_eq!(world.stopped, [at(API)], "the supervisor sends SIGTERM");
     world.pass(100);
     assert_eq!(generation(&world), 2);
     let mut first = World::of(kill());
     first.start();
     let mut world = successor(&first, adopt(), true);
     world.turn();
-    assert_eq!(world.state(at(API)), State::Draining, "told by the kernel, whatever holds now");
+    assert_eq!(world.state(at(API)), State::Draining, "the kernel sent SIGTERM under the old policy");
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn a_bounded_start_begins_who_can_get_ready_and_no_more_at_once() {
     };
     assert_eq!(begun(0).0, 7, "all at once");
     for parallel in [1, 5] {
-        assert_eq!(begun(parallel), (1, vec![Daemon::Cluster, Daemon::Gateway]), "nobody is begun who would wait for another");
+        assert_eq!(begun(parallel), (1, vec![Daemon::Cluster, Daemon::Gateway]), "no daemon is spawned that would have to wait");
     }
 }
 
@@ -193,7 +193,7 @@ fn max_restarts_counts_crashes_in_a_row_and_an_operator_clears_it() {
     };
     for _ in 0..3 {
         assert_eq!([crash(&mut world), crash(&mut world)], [State::Ready; 2]);
-        // After a stable time, earlier crashes no longer count.
+        // After the daemon has run stably, earlier crashes no longer count.
         world.pass(70_000);
     }
     assert_eq!([crash(&mut world), crash(&mut world), crash(&mut world)], [State::Ready, State::Ready, State::Failed]);

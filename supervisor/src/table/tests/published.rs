@@ -40,7 +40,7 @@ fn a_kill_from_outside_is_told_from_a_crash() {
     for (exit, killed) in [(signal(9), true), (Exit::OutOfMemory, true), (signal(6), false), (signal(11), false), (Exit::Code(1), false)] {
         let mut world = World::new();
         world.start();
-        assert!(!world.table.was_killed(user), "the first life");
+        assert!(!world.table.was_killed(user), "the first process");
         world.fact(user, Fact::Exited(exit));
         assert_eq!(world.table.was_killed(user), killed, "{exit}");
     }

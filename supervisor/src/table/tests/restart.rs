@@ -1,4 +1,4 @@
-//! Restarts of single daemons: alone, with the daemons that require them, and with shorter deadlines.
+//! Tests restarts of single daemons: alone, with the daemons that require them, and with shorter deadlines.
 
 use super::*;
 
@@ -24,7 +24,7 @@ fn with_cascade_those_that_need_it_go_first_and_come_back_behind_it() {
     assert_eq!(world.activated, [channel, push, plugins]);
     assert_eq!((world.last().code(), world.table.overall()), (0, Overall::Ready));
     assert_eq!(generation(&world, at(Daemon::Cluster)), 1, "nobody else was touched");
-    // Restarting one of several slots affects no other daemon, and without the flag no other is restarted.
+    // No other daemon is restarted if only one of several slots is named, or without `--cascade`.
     world.begin(Kind::Scale(CHANNEL, 2), &[], Flags::default()).unwrap();
     for (name, flags) in [("worker.channel@1", Flags { cascade: true, ..Flags::default() }), ("worker.channel", Flags::default())] {
         restart(&mut world, &[name], flags).unwrap();

@@ -1,4 +1,4 @@
-//! Rows of the fault catalogue that depend only on the table.
+//! Tests the rows of the fault catalogue (`docs/faults.md`) that need only the table's logic.
 
 use super::*;
 
@@ -37,7 +37,7 @@ fn row_63_a_start_waits_for_a_stop_or_is_refused() {
     assert_eq!(refusal.code(), 75);
     assert!(refusal.message.contains("(stop) is under way"), "{refusal}");
     let id = world.begin(Kind::Start, &[], Flags::default()).unwrap();
-    assert_eq!((waits(&world), world.begin(Kind::Start, &[], Flags::default())), (1, Ok(id)), "the same one joins");
+    assert_eq!((waits(&world), world.begin(Kind::Start, &[], Flags::default())), (1, Ok(id)), "an identical start joins it");
     world.pass(31_000);
     assert_eq!(world.table.overall(), Overall::Ready);
     assert!(world.ended.iter().all(|e| e.code() == 0) && waits(&world) == 0);
@@ -89,7 +89,7 @@ fn row_67_a_roll_stops_at_the_first_bad_one() {
     world.begin(Kind::Scale(CHANNEL, 3), &[], Flags::default()).unwrap();
     world.begin(Kind::Roll, &["worker.channel"], pace(1, 0)).unwrap();
     world.pass(2_500);
-    assert_eq!(world.live[&slot(CHANNEL, 1)], 2, "the first was proved, the second is under way");
+    assert_eq!(world.live[&slot(CHANNEL, 1)], 2, "the first is done, the second is being replaced");
     // It became ready, but dies before it was ready for long enough.
     world.fact(slot(CHANNEL, 1), Fact::Exited(Exit::Code(1)));
     world.turn();
@@ -165,7 +165,7 @@ fn row_76_a_dependency_that_failed_for_good_blocks_new_ones_and_leaves_running_o
     assert_eq!((view.state, view.generation, view.why.as_str()), (State::Degraded, 1, "what it needs is away: api@0 is failed"));
     assert_eq!(world.table.overall(), Overall::Degraded);
     let row = world.table.node_table(world.now, 1, |_, _| Default::default()).instances.into_iter().find(|r| r.name == "worker.user@0");
-    assert_eq!(row.unwrap().state(), wk_proto::node::v1::State::Ready, "its own word");
+    assert_eq!(row.unwrap().state(), wk_proto::node::v1::State::Ready, "the state that it reports itself");
     world.fact(at(USER), Fact::Exited(Exit::Code(1)));
     world.pass(1_000);
     let view = world.table.view(world.now, at(USER)).unwrap();
@@ -174,7 +174,7 @@ fn row_76_a_dependency_that_failed_for_good_blocks_new_ones_and_leaves_running_o
     assert_eq!(chain, ["worker.user@0", "api@0"]);
     world.table.reset(&["api".into()]).unwrap();
     world.turn();
-    assert_eq!(world.table.overall(), Overall::Ready, "one word of an operator brings both back");
+    assert_eq!(world.table.overall(), Overall::Ready, "one reset brings both back");
 }
 
 #[test]
@@ -198,7 +198,7 @@ fn a_node_without_a_daemon_that_clients_need_is_degraded() {
     world.begin(Kind::Start, &["gateway"], Flags::default()).unwrap();
     world.begin(Kind::Stop, &["plugin-host"], Flags::default()).unwrap();
     world.turn();
-    assert_eq!(world.table.overall(), Overall::Ready, "clients do without it");
+    assert_eq!(world.table.overall(), Overall::Ready, "clients do not need it");
 }
 
 #[test]
@@ -331,7 +331,7 @@ fn plans_name_steps_reasons_and_refusals() {
     let starts = [crate::observe::timing::Timing { rows, total: ms(540), overhead: None }];
     world.begin(Kind::Stop, &[], Flags::default()).unwrap();
     let start = plan(&world, Kind::Start, &[], &starts).unwrap();
-    // 100 up + 400 handshake of the cluster, then 10 each for gateway, api, channel, push.
+    // The cluster takes 100 ms to come up and 400 ms for its handshake. Then gateway, api, channel and push take 10 ms each.
     assert_eq!(
         (start.total_us, start.summary.as_str()),
         (Some(540_000), "critical path: cluster → gateway → api → worker.channel → worker.push")
@@ -372,7 +372,7 @@ fn a_start_that_fails_on_a_running_node_takes_back_what_it_began_only() {
     assert_eq!(world.live, before, "{:?}", world.stopped);
     assert_eq!([world.state(api), world.state(plugins)], [State::Degraded, State::Down]);
     assert_eq!(world.last().stops.iter().map(|s| s.name.clone()).collect::<Vec<_>>(), [plugins.to_string()]);
-    // An instance that was given up earlier is started again, and is still wanted if that fails.
+    // A start retries an instance that had failed. If it fails again, the rollback does not mark it as stopped.
     world.missing.push(Daemon::Api);
     world.fact(api, Fact::Exited(Exit::Code(1)));
     world.pass(1_000);

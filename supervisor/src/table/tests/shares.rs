@@ -1,11 +1,11 @@
-//! Moves of buckets between slots, step by step.
+//! Tests each step of moving buckets (partitions of a pool's work) between slots.
 
 use super::*;
 
 const USER: Daemon = Daemon::Worker(Pool::User);
 
 impl World {
-    /// Number of slots and of next slots of a pool in the node table, and whether its buckets are held.
+    /// Reads a pool from the node table: its number of slots now, its number after the move, and whether new work is held back.
     fn pool(&self, daemon: Daemon) -> (usize, usize, bool) {
         let table = self.table.node_table(self.now, 1001, |n, _| (format!("s/{n}"), format!("h/{n}")));
         let pool = table.pools.iter().find(|p| p.daemon == daemon.name()).unwrap();
@@ -30,7 +30,7 @@ fn a_share_moves_when_everybody_is_ready_and_step_by_step() {
     assert_eq!((world.pool(CHANNEL), world.table.epoch()), ((1, 2, false), 2));
     world.table.ack_epoch(at(USER), 99, 2);
     world.turn();
-    assert_eq!(world.pool(CHANNEL), (1, 2, false), "another life said so");
+    assert_eq!(world.pool(CHANNEL), (1, 2, false), "another process acknowledged it");
     world.table.ack_epoch(at(USER), 1, 2);
     world.turn();
     assert_eq!((world.pool(CHANNEL), world.table.epoch()), ((1, 2, true), 3));
@@ -66,9 +66,9 @@ fn a_move_that_takes_too_long_is_called_off_and_tried_again() {
     world.scale(USER, 4);
     assert_eq!(world.pool(USER), (1, 4, false));
     world.pass(2_100);
-    assert_eq!((world.pool(USER), world.table.epoch()), ((1, 0, false), 3), "what was held goes on");
+    assert_eq!((world.pool(USER), world.table.epoch()), ((1, 0, false), 3), "work that was held back continues");
     world.pass(5_000);
-    assert_eq!(world.table.epoch(), 3, "not before everybody has heard that it was called off");
+    assert_eq!(world.table.epoch(), 3, "no retry until all have acknowledged the cancellation");
     world.behind.clear();
     world.meet();
     world.pass(600);
@@ -128,8 +128,8 @@ fn pools_in_one_process_move_one_after_the_other() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
-    /// With any crashes, delays and scales: an owner of buckets always has an instance, two pools never move at the same time, epochs only
-    /// grow, and in the end the share is the wanted one.
+    /// Checks these rules under random crashes, delays and scales. Every slot that owns buckets has an instance. Only one pool moves at a
+    /// time. Epochs only grow. In the end, the wanted number of slots owns the buckets.
     #[test]
     fn shares_follow_what_is_wanted(steps in prop::collection::vec((0u8..6, 0u16..4, 1u16..5), 1..60)) {
         let mut world = World::new();

@@ -1,4 +1,4 @@
-//! Rolls with added slots: there are never fewer ready instances than configured, and the added slots always disappear.
+//! Tests rolling restarts with `--surge`. There are never fewer ready instances than configured, and the added slots are always removed.
 
 use super::super::plan::Experience;
 use super::*;
@@ -41,7 +41,7 @@ fn adds_proves_replaces_and_takes_away() {
     let mut world = ready(2);
     world.roll(&["worker.channel"], 1);
     assert_eq!((world.generations(), world.table.share(CHANNEL)), (vec![1, 1, 1], 3), "the added one has its share");
-    assert!(world.table.overridden().get(&CHANNEL).is_none_or(|slots| *slots == 2), "not written down as wanted");
+    assert!(world.table.overridden().get(&CHANNEL).is_none_or(|slots| *slots == 2), "it is not saved as an override");
     world.pass(1_900);
     assert_eq!(world.generations(), [1, 1, 1], "it is not proved yet");
     world.pass(200);
@@ -82,12 +82,12 @@ fn a_bad_new_one_is_found_before_anybody_is_replaced() {
     let message = &world.last().message;
     assert!(message.contains("worker.channel@2 failed: cannot execute"), "{message}");
     assert!(message.contains("to go on: wkctl roll worker.channel@0 worker.channel@1 --surge 1"), "{message}");
-    assert!(message.ends_with("the added worker.channel@2 goes again"), "{message}");
+    assert!(message.ends_with("the added worker.channel@2 is removed"), "{message}");
     assert_eq!(world.generations(), [1, 1]);
     world.settled(2);
     world.missing.clear();
     world.roll(&["worker.channel"], 1);
-    assert_eq!(world.live[&channel(2)], 2, "the slot counts on");
+    assert_eq!(world.live[&channel(2)], 2, "its generation numbers continue");
     world.pass(10_000);
     assert_eq!((world.last().code(), world.generations()), (0, vec![2, 2]));
     world.settled(2);
@@ -104,7 +104,7 @@ fn a_bad_one_in_the_middle_ends_it_and_the_added_one_stays_until_its_share_can_g
     let message = &world.last().message;
     assert!(message.contains("wkctl roll worker.channel@0 worker.channel@1 --surge 1"), "{message}");
     assert!(
-        message.ends_with("the added worker.channel@2 goes when it has handed its share back, which takes all of worker.channel ready")
+        message.ends_with("the added worker.channel@2 is removed after its work has moved back, which needs all of worker.channel ready")
     );
     assert_eq!((world.state(channel(0)), world.state(channel(2))), (State::Failed, State::Ready));
     world.missing.clear();
@@ -118,7 +118,7 @@ fn goes_on_with_what_is_not_ready() {
     world.fact(channel(1), Fact::Exited(Exit::Code(78)));
     assert_eq!(world.state(channel(1)), State::Failed);
     world.roll(&["worker.channel"], 1);
-    assert_eq!((world.state(channel(1)), world.live[&channel(0)]), (State::Ready, 1), "what fails is mended without added slots");
+    assert_eq!((world.state(channel(1)), world.live[&channel(0)]), (State::Ready, 1), "a failed one is replaced before slots are added");
     world.pass(2_100);
     assert!(world.live.contains_key(&channel(2)));
     world.pass(5_000);
@@ -156,7 +156,7 @@ fn whatever_ends_the_roll_ends_the_added_slots() {
         match end {
             0 => assert_eq!(world.ended.iter().rev().map(|e| e.code()).next(), Some(7)),
             1 => assert!(world.table.is_down() && world.live.is_empty()),
-            _ => assert_eq!(world.last().message, "rolled 2", "another pool is none of its business"),
+            _ => assert_eq!(world.last().message, "rolled 2", "a stop of another pool does not affect it"),
         }
         if end != 1 {
             world.settled(2);
@@ -217,14 +217,14 @@ fn the_plan_is_what_happens() {
         ("drain worker.channel@2", "worker.channel@1 ready for 2s; its share goes back first"),
     ];
     assert_eq!(steps, expected);
-    assert_eq!(plan.summary, "never less ready than configured; stops at the first one that is bad; the rest stays as it is");
+    assert_eq!(plan.summary, "the configured number stays ready; stops at the first one that is bad; the rest stays as it is");
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// With any crashes, scales and cancels: a roll with added slots never leaves fewer ready instances than configured (the table asserts
-    /// this before each replacement), it ends, and nothing of the added slots is left.
+    /// Under random crashes, scales and cancels, a roll with added slots never leaves fewer ready instances than configured. The table
+    /// asserts this before each replacement. The roll also ends, and all added slots are removed.
     #[test]
     fn capacity_is_kept_and_nothing_is_left(slots in 1u16..4, count in 1u32..3, steps in prop::collection::vec((0u8..7, 0u16..5, 1u16..4), 1..40)) {
         let mut world = ready(slots);

@@ -1,4 +1,4 @@
-//! Parts of the tar around the files: headers, padding, checksums, and the seals of the two lists.
+//! Tar framing of a backup: headers, padding and checksums. A *seal* is a checksum inside the manifest or the checksum list that protects this list.
 
 use std::io::{self, Read};
 

@@ -2,16 +2,16 @@
 //!
 //! | Member | Holds |
 //! |---|---|
-//! | `backup.json` | the [`Manifest`]: version, moment, names and sizes of all files |
+//! | `backup.json` | the [`Manifest`]: version, time of the backup, names and sizes of all files |
 //! | the files | in the order of the manifest |
 //! | `sums.json` | a CRC32C of each MiB of each file |
 //!
-//! `wk-cluster` writes the backup with a [`Writer`] and sends it at the same time. [`whole_size`] returns the size in advance. `wkctl` reads it with
-//! a [`Reader`]. After a restore, `wk-cluster` finds a [`Note`] about it at its first start.
+//! `wk-cluster` streams the backup with a [`Writer`]. [`whole_size`] returns the size in advance. `wkctl` reads the backup with a [`Reader`].
+//! A restore leaves a [`Note`], which `wk-cluster` reads at its next start.
 //!
 //! Invariants
-//! - Every byte follows from the manifest, the files and their checksums, so that damage is found at any position, and reported with its file.
-//! - Positions follow from the manifest, so that a damaged file does not hide the next ones.
+//! - The manifest, the files and their checksums determine every byte. So damage is detected at any position, and reported with the file name.
+//! - The manifest determines the position of each file, so the files after a damaged one can still be read.
 //! - Names cannot point outside the folder that is restored.
 //!
 //! Not included: compression (table files are compressed already), encryption (pipe the backup through a program), links, owners.

@@ -12,8 +12,8 @@ use crate::frame::{MANIFEST, SUMS};
 /// Format that this release writes, and the newest one that it can read.
 pub const FORMAT: u32 = 1;
 
-/// Temporary folder of a restore, inside the target folder, so that disk and permissions are the same. At the end the files are moved to their
-/// places.
+/// Temporary folder of a restore. It is inside the target folder, so that disk and permissions are the same.
+/// At the end of the restore, its files are moved into the target folder.
 pub const ASIDE: &str = "restore.part";
 
 /// The first member of a backup.
@@ -27,26 +27,26 @@ pub struct Manifest {
     pub cluster: String,
     /// Node that created the backup.
     pub node: u16,
-    /// Feature level of its data (`docs/storage.md` §6).
+    /// Feature level of the node's data (`docs/storage.md` §6).
     pub features: u32,
     /// The backup contains everything that was acknowledged before this time. Unit: ms since 1970.
     pub moment_ms: u64,
-    /// Upper bound of the times in the message ids given out so far. Unit: ms since 1970.
+    /// Upper bound of the timestamps in all message ids issued so far. Unit: ms since 1970.
     pub ids_ms: u64,
-    /// Set for an increment: the full backup that it needs, with the table files that it takes from there.
+    /// Only for an incremental backup: the full backup that it is based on, and the table files that it needs from that backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<Since>,
-    /// Settings that protected the node (`wk_config::Config::protections`), from any source.
+    /// Security settings that were active on the node (`wk_config::Config::protections`), whether set by file, environment or flag.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub protections: Vec<String>,
     /// Files of the backup, in their order.
     pub files: Vec<File>,
 }
 
-/// Files that an increment takes from a full backup of the same cluster.
+/// Files that an incremental backup needs from a full backup of the same cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Since {
-    /// Moment of the full backup.
+    /// Time of the full backup. Unit: ms since 1970.
     pub moment_ms: u64,
     /// Files of the full backup that are needed.
     pub files: Vec<File>,
@@ -75,10 +75,10 @@ impl File {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ManifestError {
     /// The name is empty, or points outside the folder.
-    #[error("{0:?} is no name of a file in a backup")]
+    #[error("{0:?} is not a valid file name in a backup")]
     Name(String),
     /// Two files have the same path, or one is the folder of another.
-    #[error("{0:?} stands twice in a backup")]
+    #[error("{0:?} occurs twice in the backup")]
     Twice(String),
     /// The total size is larger than any disk.
     #[error("the files of a backup are too large")]
@@ -115,16 +115,16 @@ impl Manifest {
 /// Note that `wkctl restore` leaves for the first start of `wk-cluster`. The daemon removes it when it has taken over the data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Note {
-    /// Moment of the backup. Unit: ms since 1970.
+    /// Time of the backup. Unit: ms since 1970.
     pub moment_ms: u64,
-    /// Upper bound of the times in the message ids given out so far. Unit: ms since 1970.
+    /// Upper bound of the timestamps in all message ids issued so far. Unit: ms since 1970.
     pub ids_ms: u64,
     /// Id of the cluster that made the backup.
     pub cluster: String,
     /// Damaged files were left out, so the database needs a repair.
     #[serde(default)]
     pub salvage: bool,
-    /// Settings that protected the data before. The node does not serve the data without them.
+    /// Security settings that were active when the backup was made. The node does not serve the data without them.
     #[serde(default)]
     pub protections: Vec<String>,
 }
@@ -145,7 +145,7 @@ impl Note {
         }
     }
 
-    /// Returns the settings that protected the data and are missing among `present`. The node does not serve the data without them.
+    /// Returns the security settings of the backup that are not in `present`. The node does not serve the data without them.
     #[must_use]
     pub fn missing(&self, present: &[String]) -> Vec<String> {
         self.protections.iter().filter(|setting| !present.contains(setting)).cloned().collect()

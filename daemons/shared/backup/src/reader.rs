@@ -12,20 +12,20 @@ use tar::Header;
 use crate::frame::{self, BLOCK, BUFFER, END, FileSums, MANIFEST, SUMS, Summing, Sums, fill, filling, is_whole};
 use crate::manifest::{FORMAT, File, Manifest, ManifestError};
 
-/// Maximum size of a list in memory: enough for the names of a million files. Unit: bytes.
+/// Maximum size of the manifest, which is read into memory. It is enough for the names of a million files. Unit: bytes.
 const LIST_MAX: u64 = 256 << 20;
 
-/// The backup cannot be read, or the work was stopped.
+/// The backup cannot be read or unpacked, or the caller cancelled the operation.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The file is not a backup.
-    #[error("this is no backup of a node")]
+    #[error("this is not a backup of a node")]
     Strange,
-    /// The backup was compressed or encrypted later. The value is the command that unpacks it.
-    #[error("this is packed: unpack it on the way, with {0}")]
+    /// The backup file is compressed or encrypted. The value is the command that decodes it.
+    #[error("this file is compressed or encrypted: pipe it through {0}")]
     Packed(&'static str),
     /// A later release created the backup.
-    #[error("release {version} made it, in a format that this one does not know ({format}): restore it with that release")]
+    #[error("release {version} made this backup in format {format}, which this release cannot read: restore it with that release")]
     Format {
         /// Format of the file.
         format: u32,
@@ -58,8 +58,8 @@ pub enum ReadError {
         #[source]
         source: io::Error,
     },
-    /// The caller stopped the work.
-    #[error("ended before its end")]
+    /// The caller cancelled the operation.
+    #[error("cancelled before it was complete")]
     Ended,
 }
 
@@ -115,7 +115,7 @@ pub struct CheckResult {
 
 impl CheckResult {
     fn add(&mut self, name: &str, fault: Fault) {
-        // One fault for each file is enough. Lost data count more than a damaged frame.
+        // Record only one fault for each file. Lost data take precedence over a damaged header or padding.
         match self.damage.iter_mut().find(|damage| damage.name == name) {
             Some(damage) if damage.is_lost() => {}
             Some(damage) => damage.fault = fault,
@@ -156,7 +156,7 @@ impl<R: Read> Reader<R> {
     /// Reads the manifest.
     ///
     /// # Errors
-    /// Everything but [`ReadError::Write`] and [`ReadError::Ended`].
+    /// Any [`ReadError`] except [`ReadError::Write`] and [`ReadError::Ended`].
     pub fn new(mut input: R) -> Result<Self, ReadError> {
         let failed = |source| ReadError::Read { name: MANIFEST.to_owned(), at: 0, source };
         let mut first = [0; BLOCK];
@@ -191,9 +191,10 @@ impl<R: Read> Reader<R> {
         &self.manifest
     }
 
-    /// Reads the rest of the backup. `place` returns the path for a file, or `None` to check the file only. The path must not exist yet. Its folder
-    /// is created but not synced; the file is synced. `pace` gets the number of bytes read since its last call, and stops the work by returning
-    /// `false`.
+    /// Reads the rest of the backup.
+    ///
+    /// `place` returns the path to which a file is unpacked, or `None` to only check the file. The path must not exist yet. The file is synced; its
+    /// folder is created but not synced. `pace` is called with the number of bytes read since its last call, and can return `false` to cancel.
     ///
     /// # Errors
     /// The backup cannot be read any further, or a file cannot be written. Files that were written remain. Damage is not an error: it is in the
@@ -289,7 +290,7 @@ impl<R: Read> Reader<R> {
     /// Reads a header or padding, whose content is known in advance. True when it is correct.
     fn passes(&mut self, name: &str, known: &[u8], at: u64) -> Result<bool, ReadError> {
         let mut there = vec![0; known.len()];
-        // If the input ends too early, the next read also fails: of the following data, or of the end of the tar.
+        // Truncated input is not reported here. The caller detects it when it reads the following data or the end of the tar.
         let read = fill(&mut self.input, &mut there).map_err(|source| self.failed(name, at, source))?;
         Ok(read == known.len() && there == known)
     }

@@ -1,4 +1,4 @@
-//! Backups as they are written, and every kind of damage.
+//! Tests that backups are written correctly, and that every kind of damage is detected.
 
 use std::fs;
 use std::io::Cursor;
@@ -76,7 +76,7 @@ fn backups_of_the_first_format_are_read() {
 fn a_changed_byte_is_found_wherever_it_is() {
     let whole = written(&data());
     for at in 0..whole.len() {
-        // A change between upper and lower case is the one that a parser overlooks most easily.
+        // Flip the case of letters, because a parser is most likely to overlook that change.
         let mask = if whole[at].is_ascii_alphabetic() { 0x20 } else { 1 << (at % 8) };
         let mut changed = whole.clone();
         changed[at] ^= mask;

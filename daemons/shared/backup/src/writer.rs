@@ -80,7 +80,7 @@ impl<W: Write> Writer<W> {
     }
 }
 
-/// Writes the manifest or the checksums, which are not files of the node.
+/// Writes the manifest or the checksum list as a tar member.
 fn list(out: &mut impl Write, name: &str, text: &[u8], moment_ms: u64) -> io::Result<()> {
     let file = File::new(name, u64::try_from(text.len()).unwrap_or(u64::MAX));
     out.write_all(&frame::head(&file, moment_ms)?)?;

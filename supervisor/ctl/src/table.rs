@@ -288,9 +288,9 @@ mod tests {
         assert!(text.contains(" └ worker.user@1") && text.contains("exit 1; next try in 6.4 s"), "{text}");
         assert!(text.lines().nth(1).is_some_and(|l| l.starts_with("cluster ") && l.contains("1m5s")), "{text}");
         assert!(text.contains("pending restart: binary changed"), "{text}");
-        let left_out = vec!["retention.maxAge = \"90\" does not hold".to_owned()];
+        let left_out = vec!["retention.maxAge = \"90\" is ignored".to_owned()];
         let head = head(&pb::Snapshot { left_out, ..snapshot() }, look(None));
-        assert!(head.contains("override: worker.user=2 by command, the configuration says 1") && head.contains("does not hold"), "{head}");
+        assert!(head.contains("override: worker.user=2 by command, the configuration says 1") && head.contains("is ignored"), "{head}");
     }
 
     #[test]

@@ -88,7 +88,7 @@ async fn a_start_goes_on_without_a_limit_that_nobody_can_mean() {
     let few = "supervisor:\n  daemons:\n    gateway:\n      filesMax: 5";
     let node = Plan::new(&format!("connIdleTime: 180\nretention:\n  totalBytes: 50\nworker:\n  push: 2\n{few}")).spawn();
     ready(&node).await;
-    node.said("warning: retention.totalBytes = \"50\" does not hold: expected a size with its unit: write 50KB, 50MB, 50GB or 50TB").await;
+    node.said("warning: retention.totalBytes = \"50\" is ignored: expected a size with its unit: write 50KB, 50MB, 50GB or 50TB").await;
     let shown = node.must_wkctl(&["status"]).await;
     let refused = |said: &str| {
         let each = [
@@ -99,7 +99,7 @@ async fn a_start_goes_on_without_a_limit_that_nobody_can_mean() {
         each.iter().all(|one| said.contains(one))
     };
     for key in ["connIdleTime = \"180\"", "retention.totalBytes = \"50\"", "gateway.filesMax = \"5\""] {
-        assert!(shown.contains(&format!("{key} does not hold")), "{key}: {shown}");
+        assert!(shown.contains(&format!("{key} is ignored")), "{key}: {shown}");
     }
     let reload = node.wkctl(&["reload"]).await;
     let said = String::from_utf8_lossy(&reload.stderr).into_owned();

@@ -1,4 +1,4 @@
-//! Access of clients and operators: rules that depend on several keys.
+//! Access rules for clients and operators that depend on several configuration keys.
 
 use wk_types::visitors::Visitors;
 
@@ -24,15 +24,15 @@ impl Config {
         if are_let_in { Visitors::with_suffix(&self.customer_service.visitors_suffix) } else { Visitors::default() }
     }
 
-    /// True when the node must create a first password for the manager. A node that joins a cluster uses the password of the cluster. A file with an
-    /// operator `admin` needs none.
+    /// True when the node must generate an initial password for the manager.
+    /// This is not needed if the node joins a cluster (it uses the cluster's password), or if the configuration defines the operator `admin`.
     pub fn wants_password(&self) -> bool {
         let is_admin = |user: &Secret| user.expose().strip_prefix("admin:").is_some_and(|rest| rest.contains(':'));
         self.manager.on && self.manager.password.is_empty() && !self.cluster.joins() && !self.auth.users.iter().any(is_admin)
     }
 
-    /// Returns the settings of this configuration that restrict access or protect data, in the form of a file. A node without one of them would allow
-    /// more than before.
+    /// Returns the active settings that restrict access or protect data, written as in the configuration file.
+    /// Removing any of them would make the node less secure.
     pub fn protections(&self) -> Vec<String> {
         let all = [
             ("tokenAuthOn: true", self.token_auth_on),
@@ -60,23 +60,24 @@ fn ports(config: &Config, given: &Given, warnings: &mut Vec<String>) {
     let is_open = |addr: &ListenAddr| !addr.0.ip().is_loopback();
     if !config.clients.tls && config.clients_addr().is_some_and(|addr| is_open(&addr)) {
         warnings.push(
-            "other machines reach clients.addr without TLS, so tokens can be read on the way: set clients.tls: true, or let only a proxy reach it \
-             that handles TLS"
+            "other machines reach clients.addr without TLS, so tokens can be read in transit: set clients.tls: true, or make it \
+             reachable only through a TLS proxy"
                 .into(),
         );
     }
     let clear = [("httpAddr", Some(config.http_addr)), ("manager.addr", config.manager.on.then_some(config.manager.addr))];
     let open = clear.into_iter().chain([("httpsAddr", config.https_addr)]).filter_map(|(key, addr)| Some((key, addr.filter(is_open)?)));
     if config.manager_token.is_empty() {
-        // In a container the published ports decide, unless an address is in the configuration.
+        // Warn only about addresses that were set explicitly.
+        // A default address is open only in a container, where the published ports control access.
         let written = open.filter(|(key, _)| is_written(key));
         return warnings.extend(written.map(|(key, _)| format!("{key} is reachable from other machines and managerToken is empty")));
     }
     let unasked: Vec<&str> = open.map(|(key, _)| key).filter(|key| *key != "httpsAddr" && !is_written(key)).collect();
     if !unasked.is_empty() {
         warnings.push(format!(
-            "other machines reach {} without TLS, so tokens and passwords can be read on the way: httpsOnly: true ends that; write the address \
-             if it is meant",
+            "other machines reach {} without TLS, so tokens and passwords can be read in transit: set httpsOnly: true, or set \
+             the address explicitly if this is intended",
             unasked.join(" and ")
         ));
     }
@@ -89,8 +90,8 @@ fn clients(config: &Config, warnings: &mut Vec<String>) {
         warnings.push("stress is on: clients connect without a verified token, also with tokenAuthOn".into());
     } else if config.customer_service.visitors_on.is_none() && config.visitors() != Visitors::default() {
         warnings.push(format!(
-            "whoever takes a name that ends with {} logs in without a token, as a visitor who writes to customer service: \
-             customerService.visitorsOn: false ends that, true says that it is meant",
+            "anybody can log in without a token as a customer service visitor, with a name that ends with {}: \
+             set customerService.visitorsOn: false to prevent this, or true if it is intended",
             config.customer_service.visitors_suffix
         ));
     }

@@ -1,4 +1,4 @@
-//! Settings that must be equal on all nodes of a cluster, because the home node uses its own file. No I/O.
+//! Settings that must be equal on all nodes of a cluster, because each node applies its own file to the users and channels it serves. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,8 +9,8 @@ use crate::events::NAMES;
 use crate::schema::{BeforeSend, Config};
 use crate::value::ITEM_END;
 
-/// Keys, and sections with all their keys, that affect clients and backends. Nodes of different releases compare them by their index, so new ones are
-/// added at the end, and none is removed.
+/// Keys and whole sections that affect clients and backends.
+/// Nodes of different releases compare them by index, so add new entries at the end and never remove one.
 const ALIKE: [&str; 52] = [
     "tokenAuthOn",
     "managerToken",
@@ -66,14 +66,14 @@ const ALIKE: [&str; 52] = [
     "clients.secret",
 ];
 
-/// Default of `webhook.replayFor` when there are further endpoints.
+/// Default of `webhook.replayFor` when `webhook.endpoints` is not empty.
 const REPLAY_FOR: Duration = Duration::from_secs(3600);
 
 impl Config {
-    /// Returns a one-byte mark for each setting that must be equal on all nodes, for [`unlike`]; 0: the default.
+    /// Returns a *mark* for each setting that must be equal on all nodes: a one-byte hash of its value, or 0 for the default. See [`unlike`].
     ///
-    /// A mark has only one byte because values may be secrets. One wrong guess in 255 has the same mark, so a mark cannot confirm a guess. For the
-    /// same reason, one in 255 differences between two configured values is missed. A difference from the default is always found.
+    /// A mark has only one byte because values may be secrets: one in 255 wrong guesses has the same mark, so a mark cannot confirm a guess.
+    /// The cost is that two different values look equal in one of 255 cases. A difference from the default is always detected.
     pub fn marks(&self) -> Vec<u8> {
         let (own, usual) = (self.in_effect().texts(), Self::default().in_effect().texts());
         let mark = |key: &&str| {
@@ -124,13 +124,13 @@ fn text(texts: &BTreeMap<String, String>, key: &str) -> String {
     texts.iter().filter_map(|(path, value)| Some(format!("{}={}\n", below(path)?, words(value)))).collect()
 }
 
-/// Ignores the order of a list.
+/// Sorts the items of a list, so that their order does not matter.
 fn words(value: &str) -> String {
     let words: BTreeSet<String> = value.split([ITEM_END, ' ']).filter(|word| !word.is_empty()).map(address).collect();
     words.into_iter().collect::<Vec<_>>().join(" ")
 }
 
-/// Ignores the letter case of scheme and host in a URL, and a path that is only a slash.
+/// Normalises a URL: converts scheme and host to lower case, and removes a path that is only a slash.
 fn address(word: &str) -> String {
     let Some((scheme, rest)) = word.split_once("://") else { return word.to_owned() };
     let (host, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));

@@ -14,7 +14,7 @@ use crate::schema::{CLIENT_PATHS, Cluster, Config};
 use crate::unused::UNREAD;
 use crate::value::PeerNode;
 
-/// Minimum age of messages that a limit may delete. Source: `docs/space.md` §2.
+/// Retention limits never delete messages that are younger than this. Source: `docs/space.md` §2.
 const RETENTION_MIN: Duration = Duration::from_secs(3600);
 
 /// Minimum length of a cluster token. A shorter one could be guessed from the proofs that nodes send. Unit: bytes.
@@ -23,10 +23,10 @@ const TOKEN_BYTES_MIN: usize = 16;
 /// Minimum length of a secret that signs tokens of users. Source: RFC 7518 §3.2. Unit: bytes.
 const SIGNING_BYTES_MIN: usize = 32;
 
-/// Below this idle time there is a warning, because some SDKs ping every two minutes.
+/// A shorter `connIdleTime` causes a warning, because some SDKs ping only every two minutes.
 const IDLE_WARN: Duration = Duration::from_secs(150);
 
-/// Ignores invalid addresses that would never be used. COMPAT: the first release did not check them.
+/// Clears invalid URLs that would never be used, with a warning. COMPAT: the first release did not check them.
 pub(crate) fn forget_unasked(config: &mut Config, warnings: &mut Vec<String>) {
     let webhook = &mut config.webhook;
     let without_messages = !webhook.focus_events.is_empty() && !webhook.focus_events.iter().any(|event| event == MSG_NOTIFY);
@@ -76,7 +76,7 @@ pub(crate) fn check(config: &Config, given: &Given, problems: &mut Vec<Problem>,
         refuse(
             "clients.secret",
             "***".into(),
-            "another text than jwt.secret: a token of a user would be one of an operator with the same name",
+            "a secret other than jwt.secret: otherwise a user's token would be valid for an operator with the same name",
         );
     }
     if config.limits.parse_ahead_bytes < config.limits.bytes_unsettled {
@@ -104,7 +104,7 @@ pub(crate) fn check(config: &Config, given: &Given, problems: &mut Vec<Problem>,
         refuse("supervisor.journal", journal.clone(), "auto, off, or the path of a socket");
     }
     if !config.datasource.pull.is_empty() && config.datasource.addr.is_empty() {
-        refuse("datasource.pull", "a list".into(), "nothing, or datasource.addr must say whom to ask");
+        refuse("datasource.pull", "a list".into(), "an empty list, unless datasource.addr is set");
     }
     backends(config, &mut refuse);
     if let Some(allowed) = endpoints::wrong_secret(&config.hooks.before_send.secret) {
@@ -116,10 +116,10 @@ pub(crate) fn check(config: &Config, given: &Given, problems: &mut Vec<Problem>,
     warn(config, given, warnings);
 }
 
-/// Checks the visible parts of the addresses of business backends. The api parses them completely.
+/// Roughly checks the form of the backend addresses. The api daemon parses them completely.
 fn backends(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
     let webhook = &config.webhook;
-    // COMPAT: with an address for gRPC, the one for HTTP is ignored.
+    // COMPAT: if a gRPC address is set, the HTTP address is ignored.
     let http = if webhook.grpc_addr.is_empty() { webhook.http_addr.as_str() } else { "" };
     for (key, url, allowed) in [
         ("webhook.httpAddr", http, "a URL such as http://backend/webhook"),
@@ -137,11 +137,11 @@ fn backends(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
     }
 }
 
-/// Checks the certificate. All TLS listeners share it, and it has two possible names in the configuration.
+/// Checks the certificate that all TLS listeners share. It can be configured in the section `tls` or `wssConfig`.
 fn certificate(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
     if config.tls_files().0.as_os_str().is_empty() {
         for (key, addr) in config.tls_listeners() {
-            refuse(key, addr.to_string(), "a certificate for it: tls.certFile and tls.keyFile; or nothing, where a proxy ends TLS");
+            refuse(key, addr.to_string(), "a certificate for it: tls.certFile and tls.keyFile; or no address, if a proxy handles TLS");
         }
     }
     let (tls, older) = (&config.tls, &config.wss_config);
@@ -149,12 +149,12 @@ fn certificate(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
         [("wssConfig.certFile", &older.cert_file, &tls.cert_file), ("wssConfig.keyFile", &older.key_file, &tls.key_file)]
     {
         if !name.is_empty() && !newer.is_empty() && name != newer {
-            refuse(key, name.clone(), "nothing, or the file that tls names: it is the older name of that key");
+            refuse(key, name.clone(), "nothing, or the same file as in tls: wssConfig is the older name of that section");
         }
     }
 }
 
-/// Checks that no two listeners use the same address. The kernel chooses a port for 0.
+/// Checks that no two listeners use the same address. Port 0 never conflicts, because the kernel chooses a free port.
 fn addresses(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
     let mut all =
         vec![("addr", config.addr), ("wsAddr", config.ws_addr), ("httpAddr", config.http_addr), ("cluster.addr", config.cluster.addr)];
@@ -173,13 +173,13 @@ fn addresses(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
     }
 }
 
-/// Checks the port for clients. Without tokens everybody could read everything there.
+/// Checks the port for clients. It requires token checks, because otherwise anybody could read any user's data through it.
 fn clients(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
     if let Some(addr) = config.clients.addr.filter(|_| !config.checks_tokens()) {
         refuse(
             "clients.addr",
             addr.to_string(),
-            "tokenAuthOn: true, and no stress: without tokens nobody proves who he is; or no clients.addr",
+            "tokenAuthOn: true and stress: false, because this port needs tokens to identify users; or no clients.addr",
         );
     }
     if let Some(path) = config.clients.deny.iter().find(|path| !CLIENT_PATHS.contains(&path.as_str())) {
@@ -187,7 +187,7 @@ fn clients(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
     }
 }
 
-/// `user:password:permissions`.
+/// True when an entry of `auth.users` has the form `user:password:permissions`, and the user is not the manager uid.
 fn auth_user_ok(text: &str, manager_uid: &str) -> bool {
     let mut parts = text.splitn(3, ':');
     match (parts.next(), parts.next(), parts.next()) {
@@ -247,7 +247,7 @@ fn nodes(cluster: &Cluster, warnings: &mut Vec<String>) {
     }
 }
 
-/// Warns about addresses for clients that were copied with the file of another node.
+/// Warns if an `external` address belongs to another node. This happens when the file was copied from that node.
 fn copied_addresses(config: &Config, warnings: &mut Vec<String>) {
     let (us, external) = (config.cluster.node_id, &config.external);
     let named = || config.cluster.seed.iter().chain(&config.cluster.init_nodes);
@@ -258,7 +258,7 @@ fn copied_addresses(config: &Config, warnings: &mut Vec<String>) {
         // Several nodes may run on one machine.
         if let Some(other) = named().find(is_there).filter(|_| !named().filter(is_there).any(|node| node.id == us)) {
             warnings.push(format!(
-                "external.{key} is the address of node {}: clients that ask node {us} for its address go there. Each node names its own",
+                "external.{key} is the address of node {}: node {us} would send its clients there. Give each node its own address",
                 other.id
             ));
         }
@@ -273,7 +273,7 @@ fn offline_after(config: &Config, warnings: &mut Vec<String>) {
     }
     let retry = &config.message_retry;
     if after > retry.interval * retry.max_count {
-        warnings.push("webhook.offlineAfter is longer than messageRetry repeats a message: the backend does not hear of it".into());
+        warnings.push("webhook.offlineAfter is longer than all retries of messageRetry, so it never triggers msg.offline".into());
     }
 }
 
@@ -302,7 +302,7 @@ fn warn(config: &Config, given: &Given, warnings: &mut Vec<String>) {
     }
     for program in config.plugin.install.iter().filter(|url| url.starts_with("http://") && !url.contains("#sha256=")) {
         let program = program.split('?').next().unwrap_or_default();
-        warnings.push(format!("plugin.install: {program} comes without TLS: name https, or its checksum behind it as #sha256=…"));
+        warnings.push(format!("plugin.install: {program} is downloaded without TLS: use https, or append #sha256=…"));
     }
     if config.cluster.slot_count != u32::from(wk_types::BUCKETS) {
         warnings.push(format!("no effect: cluster.slotCount: there are always {}", wk_types::BUCKETS));

@@ -3,25 +3,25 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// A full disk counts as full until the free space exceeds the reserve by this fraction (1/8). So the state does not change all the time while files
-/// come and go.
+/// Hysteresis: a full disk counts as full until the free space exceeds the reserve by 1/8. This keeps the state from flapping while files are created
+/// and deleted.
 const BACK_AGAIN: u64 = 8;
 
-/// Disk with a given folder.
+/// Space on the disk that contains a given folder.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Disk {
     /// The folder, which may not exist yet.
     pub folder: PathBuf,
     /// Space that this process can still write. Unit: bytes.
     pub free: u64,
-    /// Space that files use. With `free` it is less than `size`, because some space is reserved for root. Unit: bytes.
+    /// Space that files use. `used + free` can be less than `size`, because some space is reserved for root. Unit: bytes.
     pub used: u64,
     /// Size of the whole disk. Unit: bytes.
     pub size: u64,
 }
 
 impl Disk {
-    /// Reads the disk that has `folder`, or will have it.
+    /// Reads the space of the disk that contains `folder`. If the folder does not exist, its nearest existing parent is used.
     ///
     /// # Errors
     /// The kernel returned an error.

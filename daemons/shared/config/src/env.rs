@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-/// Environment variables and the working folder. Of the variables that are not UTF-8, only our own are included, with a replacement character for
-/// each invalid one.
+/// Environment variables and the working folder. A variable that is not valid UTF-8 is skipped, unless its name begins with `WK_`.
+/// In that case its invalid bytes become replacement characters.
 #[derive(Debug, Clone, Default)]
 pub struct Env {
     vars: BTreeMap<String, String>,
@@ -19,7 +19,7 @@ impl Env {
     pub fn process() -> Self {
         let text = |name: &str, value: OsString| match value.into_string() {
             Ok(value) => Some(value),
-            // Silently ignoring a setting would change the configuration.
+            // Keep the variable, so that loading reports it. Skipping it would silently change the configuration.
             Err(value) => name.starts_with("WK_").then(|| value.to_string_lossy().into_owned()),
         };
         let vars = std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));

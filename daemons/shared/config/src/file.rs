@@ -21,7 +21,7 @@ pub(crate) struct Entry {
     pub(crate) raw: Raw,
     /// Line number, from 1.
     pub(crate) line: u64,
-    /// An empty section directly above the key, and its line. The key may belong to that section.
+    /// Name and line of an empty section directly above the key. The user may have forgotten to indent the key.
     pub(crate) below: Option<(String, u64)>,
 }
 
@@ -34,7 +34,7 @@ pub(crate) struct Parsed {
     pub(crate) entries: Entries,
     pub(crate) problems: Vec<Problem>,
     pub(crate) warnings: Vec<String>,
-    /// Typos in valid YAML, by line.
+    /// Typos that did not prevent parsing, by line number.
     pub(crate) typos: BTreeMap<u64, String>,
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn parse(name: &str, text: &str) -> Parsed {
         Err((line, what)) if typos.is_empty() => reader.problem("", "", &what, line),
         _ => {
             reader.typos(&typos);
-            // Also report the other problems.
+            // Parse the corrected text, to report the remaining problems too.
             reader.text = &meant;
             match yaml(&meant) {
                 Ok(root) => reader.root(root),
@@ -66,8 +66,8 @@ pub(crate) fn parse(name: &str, text: &str) -> Parsed {
     reader.read
 }
 
-/// Returns the lines (from 1) with keys or values in an unknown encoding, and whether they may contain a secret. All other lines in that encoding are
-/// comments.
+/// Returns the numbers (from 1) of the lines whose key or value is in an unknown encoding, each with a flag that is true if the line may contain a
+/// secret. Comments in an unknown encoding are ignored.
 pub(crate) fn unknown_letters(marked: &str) -> BTreeMap<usize, bool> {
     let read = parse("", marked);
     let lines = || (1..).zip(marked.lines()).filter(|(_, line)| text::is_unknown(line));
@@ -97,7 +97,7 @@ fn yaml(text: &str) -> Result<Node, (u64, String)> {
 fn cure(line: &str) -> &'static str {
     let value = line.split_once(':').map_or("", |(_, value)| value.trim_start());
     match value.chars().next() {
-        Some('"') if value.contains('\\') => "put the value in single quotes, where a backslash is a letter",
+        Some('"') if value.contains('\\') => "put the value in single quotes, where a backslash has no special meaning",
         Some('"' | '\'') => "end the value with the quote that it begins with",
         Some('@' | '`' | '%' | '&' | '*' | '!' | '|' | '>' | ',') => "put the value in quotes",
         _ => "begin all keys of a section in the same column, and put a value with a colon or a # in quotes",
@@ -133,7 +133,7 @@ impl Reader<'_> {
 
     fn section(&mut self, prefix: &str, pairs: Vec<(Spanned<Node>, Spanned<Node>)>) {
         let mut sections: BTreeMap<String, u64> = BTreeMap::new();
-        // The last empty section, and the last line of the keys directly below it.
+        // The most recent empty section with its line, and the line of the last key that directly follows it.
         let mut empty: Option<((String, u64), u64)> = None;
         for (key, node) in pairs {
             let line = key.referenced.line();
@@ -161,10 +161,7 @@ impl Reader<'_> {
                 },
                 Node::Map(_) => {
                     if let Some(first) = sections.insert(path.to_ascii_lowercase(), line) {
-                        let text = format!(
-                            "{path} stands twice, in lines {first} and {line} of {}: both hold; put their keys together",
-                            self.name
-                        );
+                        let text = format!("{path} occurs twice, in lines {first} and {line} of {}: both are used; merge them", self.name);
                         self.read.warnings.push(text);
                     }
                     if let Node::Map(pairs) = node.value {
@@ -207,8 +204,8 @@ impl Reader<'_> {
         let lower = key.to_ascii_lowercase();
         if let Some(first) = self.read.entries.get(&lower) {
             let text = match first.key == key {
-                true => format!("each key once; it stands in line {} as well", first.line),
-                false => format!("one spelling of a key; {} stands in line {}", first.key, first.line),
+                true => format!("each key once; it is in line {} as well", first.line),
+                false => format!("one spelling of a key; {} is in line {}", first.key, first.line),
             };
             let value = if is_secret_key(&key) { "***".to_owned() } else { raw.show() };
             self.problem(&key, &value, &text, line);

@@ -1,4 +1,4 @@
-//! Loads the configuration: default < file < environment < flag. All problems are reported, not only the first.
+//! Loads the configuration. Priority, from low to high: default, file, environment, flag. All problems are reported, not only the first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -20,7 +20,7 @@ use crate::{meant, misplaced};
 const FILE_BYTES_MAX: usize = 1 << 20;
 /// Prefix of environment variables for keys.
 const PREFIX: &str = "WK_";
-/// Prefixes of `WK_` variables that are not keys. They belong to the launch contract between processes, to logs, or to tools and tests.
+/// Prefixes of `WK_` variables that are not configuration keys. They are used to launch daemons, for logging, or by tools and tests.
 const OTHER_VARS: &[&str] = &[
     "WK_INSTANCE",
     "WK_LISTEN_",
@@ -51,7 +51,7 @@ pub struct Inputs<'a> {
     pub flags: &'a [(&'a str, String, &'a str)],
     /// True: unknown keys are errors.
     pub strict: bool,
-    /// Keys that are treated as not set, in all sources. With them a refused configuration can be loaded without its invalid keys.
+    /// Keys to treat as not set, in all sources. This allows loading a refused configuration without its invalid keys.
     pub without: &'a [String],
 }
 
@@ -67,7 +67,7 @@ pub struct Loaded {
     /// Values that are probably mistakes, such as a time without a unit. A start ignores them with a warning ([`Problem::as_left_out`]). `check` and
     /// `reload` refuse them.
     pub left_out: Vec<Problem>,
-    /// For keys that several sources set, by name in lower case: the value from the next lower source, such as `wukongim.yaml:1 says /data`.
+    /// Overridden values, by key in lower case. Each text names the source with the next lower priority and its value: `wukongim.yaml:1 says /data`.
     pub overruled: BTreeMap<String, String>,
 }
 
@@ -132,7 +132,7 @@ pub fn load(inputs: &Inputs<'_>) -> Result<Loaded, ConfigError> {
     paths::resolve(&mut config, &inputs.env, &loader.given, moved_in, &mut loader.warnings);
     check::forget_unasked(&mut config, &mut loader.warnings);
     check::check(&config, &loader.given, &mut loader.problems, &mut loader.warnings);
-    // Report nothing about keys that are treated as not set: neither that they occur twice, nor that their default does not fit the other values.
+    // Drop all problems of keys that are treated as not set, such as a duplicate, or a default that conflicts with other values.
     loader.problems.retain(|problem| !loader.without.contains(&problem.key.to_ascii_lowercase()));
     if loader.problems.is_empty() {
         let Loader { warnings, given: sources, left_out, overruled, .. } = loader;
@@ -159,7 +159,7 @@ pub(crate) type Given = BTreeMap<String, String>;
 struct Loader {
     file_name: String,
     entries: Entries,
-    /// Typos by line of the file. A typo is removed when a problem or warning about its line includes it.
+    /// Typos by line number. A typo is removed from here once it has been added to a problem or warning about its line.
     typos: BTreeMap<u64, String>,
     /// Environment variables that may be keys: name and value.
     vars: Vec<(String, String)>,
@@ -269,7 +269,8 @@ impl Loader {
             if let Some(shown) = self.known.get(lower) {
                 if let Some((section, line)) = entry.below.as_ref().filter(|_| misplaced::stands_below(entry, &self.known)) {
                     let place = format!("{}:{}", self.file_name, entry.line);
-                    let text = format!("{shown} ({place}) stands below {section} in line {line}, not in it: indent it if it belongs there");
+                    let text =
+                        format!("{shown} ({place}) follows {section} in line {line} but is not in it: indent it if it belongs there");
                     self.warnings.push(text);
                 }
                 continue;
@@ -314,7 +315,7 @@ fn join(prefix: &[String], key: &str) -> String {
 }
 
 impl Loader {
-    /// Reports the remaining typos: those in values that were used as written, and in lines that YAML has read as part of another line.
+    /// Reports the typos that no other message has mentioned. They are in values that were accepted, or in lines that YAML joined to another line.
     fn rest_of_typos(&mut self, strict: bool) {
         for (line, typo) in std::mem::take(&mut self.typos) {
             let place = format!("{}:{line}", self.file_name);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::section::Check;
 use crate::value::{ByteSize, Exact, Raw, Value};
 
-/// Keys of the original, in lower case. COMPAT: a number without a unit is in nanoseconds there.
+/// Duration keys of the original, in lower case. COMPAT: in these keys, a number without a unit means nanoseconds.
 const OF_THE_ORIGINAL: [&str; 9] = [
     "connidletime",
     "jwt.expire",
@@ -18,22 +18,22 @@ const OF_THE_ORIGINAL: [&str; 9] = [
     "cluster.reqtimeout",
 ];
 
-/// A number without a unit that gives a shorter time is a mistake. The first releases used nanoseconds for all keys.
+/// A number without a unit means nanoseconds, as in the first releases. If the result is shorter than this, the user probably forgot the unit.
 const NANOSECONDS_MIN: Duration = Duration::from_millis(100);
-/// Like [`NANOSECONDS_MIN`], for limits of messages, where a few seconds by mistake would delete messages.
+/// Like [`NANOSECONDS_MIN`], but for retention limits. It is higher, because a mistake there would delete messages.
 const NANOSECONDS_KEPT_MIN: Duration = Duration::from_secs(3600);
-/// A smaller size without a unit is a mistake in limits of messages: 50 probably means 50 GB. Unit: bytes.
+/// In retention limits, a smaller size without a unit is treated as a mistake: 50 probably means 50 GB. Unit: bytes.
 const BYTES_KEPT_MIN: u64 = 100_000;
 
-/// Returns the text to write instead of a value that is probably a mistake. `None`: the value may be intended, or is invalid in another way. `slot`
-/// has the type of the key.
+/// If the value is probably a mistake, returns advice on what to write instead. `None`: the value may be intended, or is invalid in another way.
+/// `slot` provides the type of the key.
 pub(crate) fn instead(key: &str, raw: &Raw, slot: &dyn Value, range: Option<&dyn Check>) -> Option<String> {
     let Raw::Text(text) = raw else { return None };
     let (key, text) = (key.to_ascii_lowercase(), text.trim());
     if text.bytes().all(|byte| matches!(byte, b'0' | b'.')) {
         return None;
     }
-    // Returns the allowed range if the value is outside, and an error if it is not a value at all.
+    // `Ok(None)`: the text is valid. `Ok(Some(range))`: it is out of range. `Err`: it cannot be parsed.
     let judge = |text: &str| {
         let mut value = slot.blank();
         value.set(&Raw::Text(text.to_owned())).map(|_| range.and_then(|range| range.refuse(&*value)))
@@ -60,7 +60,7 @@ pub(crate) fn instead(key: &str, raw: &Raw, slot: &dyn Value, range: Option<&dyn
     no_address(&key, text).map(str::to_owned).or_else(out_of_range)
 }
 
-/// Returns the number with each unit that gives a valid value.
+/// Returns advice that lists the number with each unit that would make it valid.
 fn with_unit(what: &str, number: &str, units: &[&str], judge: impl Fn(&str) -> Result<Option<String>, String>) -> String {
     let holding: Vec<String> = units.iter().map(|unit| format!("{number}{unit}")).filter(|text| judge(text) == Ok(None)).collect();
     match (holding.split_last(), judge(number)) {
@@ -71,7 +71,7 @@ fn with_unit(what: &str, number: &str, units: &[&str], judge: impl Fn(&str) -> R
     }
 }
 
-/// Returns the rules for an address that clients get, if this one is invalid.
+/// If an address that is advertised to clients is invalid, returns a description of valid ones.
 fn no_address(key: &str, text: &str) -> Option<&'static str> {
     let is_ip = || text.trim_start_matches('[').trim_end_matches(']').parse::<std::net::IpAddr>().is_ok();
     let is_name = || text.chars().all(|c| c.is_alphanumeric() || matches!(c, '-' | '_' | '.'));

@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::Path;
 
-/// Version 1 represents "no limit" by a number above this one.
+/// Cgroup v1 represents "no limit" by a number above this value.
 const NONE_OF_VERSION_1: u64 = 1 << 62;
 
-/// Returns the memory limits of the control groups of a process and of their parents, in version 2 and version 1. Groups without a limit are skipped.
+/// Returns the memory limits of a process's control groups and of their parents, for cgroup v2 and v1. Groups without a limit are skipped.
 /// Unit: bytes. `root` is the mount point, `/sys/fs/cgroup`. `groups` is the text of `/proc/<pid>/cgroup`.
 #[must_use]
 pub fn memory_limits(root: &Path, groups: &str) -> Vec<u64> {

@@ -10,7 +10,7 @@ const SECTIONS_MAX: usize = 3;
 /// Lists whose items are sections.
 const LISTS: [&str; 2] = ["webhook.endpoints", "alerts.receivers"];
 
-/// Returns advice about a key that is not in `known` (lower case to documented form), to append to a message. Empty: no key is similar.
+/// Returns advice about an unknown key, to append to a message; empty if no key is similar. `known` maps keys in lower case to their documented form.
 pub(crate) fn hint(entry: &Entry, known: &BTreeMap<String, String>) -> String {
     let lower = entry.key.to_ascii_lowercase();
     let mut rests = LISTS.iter().filter_map(|list| lower.strip_prefix(list));
@@ -21,20 +21,21 @@ pub(crate) fn hint(entry: &Entry, known: &BTreeMap<String, String>) -> String {
         return format!(", it belongs to {section} in line {line}: indent it");
     }
     if known.keys().any(|key| within(key, &lower)) {
-        return ", it is a section: its keys stand below it, indented, each as `key: value`".to_owned();
+        return ", it is a section: write its keys below it, indented, each as `key: value`".to_owned();
     }
     if let Some(key) = known.iter().find_map(|(key, shown)| within(&lower, key).then_some(shown)) {
         return format!(", {key} takes a value and no keys");
     }
     let near = known.iter().map(|(k, shown)| (strsim::damerau_levenshtein(k, &lower), shown)).min();
     let near = |most: usize| near.filter(|(distance, _)| *distance <= most && distance * 2 < lower.len()).map(|(_, shown)| shown.clone());
-    // A section was indented by mistake, as in `external.webhook.httpAddr`. But first look for a single wrong letter, as in `webhooks.httpAddr`.
+    // Look for a section that was indented by mistake, as in `external.webhook.httpAddr`.
+    // Skip this if only one letter is wrong, as in `webhooks.httpAddr`.
     let mut rest = if near(1).is_none() { lower.as_str() } else { "" };
     while let Some((_, below)) = rest.split_once('.') {
         rest = below;
         if let Some(shown) = known.get(rest) {
             let first = shown.split('.').next().unwrap_or(shown);
-            return format!(", {first} belongs to the beginning of a line: {shown}");
+            return format!(", {first} must not be indented: {shown}");
         }
     }
     let last = lower.rsplit('.').next().unwrap_or(&lower);

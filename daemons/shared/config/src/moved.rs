@@ -1,4 +1,4 @@
-//! Adapts the configuration in a backup to the machine that gets the data.
+//! Adapts the configuration file in a backup to the machine on which the backup is restored.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -22,11 +22,11 @@ const FOLDERS: [&str; 8] = [
 const FOR_CLIENTS: [&str; 5] = ["addr", "wsaddr", "wssaddr", "tlsaddr", "clients.addr"];
 /// Listeners for backends and operators.
 const FOR_BACKENDS: [&str; 4] = ["httpaddr", "httpsaddr", "manager.addr", "demo.addr"];
-/// The only key of the section `cluster` that belongs to the data.
+/// The only key of the section `cluster` that is kept, because the layout of the data depends on it.
 const OF_THE_DATA: &str = "cluster.slotgroupcount";
 
-/// Returns a configuration file for a node with these folders. It has the settings from `bytes`, without those that belong to the old machine or its
-/// cluster. `None`: `bytes` cannot be read.
+/// Returns the text of a configuration file for a restored node that uses `folders`.
+/// It has the settings of the old file `bytes`, except those specific to the old machine or its cluster. `None`: `bytes` cannot be parsed.
 #[must_use]
 pub fn moved(bytes: &[u8], folders: &[(&str, &Path)]) -> Option<String> {
     let (Decoded::Text(text) | Decoded::Marked(text)) = text::decode(bytes).ok()?;
@@ -46,7 +46,7 @@ pub fn moved(bytes: &[u8], folders: &[(&str, &Path)]) -> Option<String> {
         let value = match address(&typed) {
             _ if FOLDERS.contains(&lower) || (lower.starts_with("cluster.") && lower != OF_THE_DATA) => None,
             Some(_) if told => None,
-            // Use the same port, and the default access of a node without this key.
+            // Keep the port, but replace the old machine's IP address with the default for this listener.
             Some(port) if listener => {
                 let host = if FOR_CLIENTS.contains(&lower) || has_token { "0.0.0.0" } else { "127.0.0.1" };
                 port.map(|port| quoted(&format!("{host}:{port}")))
@@ -69,8 +69,8 @@ pub fn moved(bytes: &[u8], folders: &[(&str, &Path)]) -> Option<String> {
     Some(head + &folders.collect::<String>() + &lines)
 }
 
-/// Parses an address that identifies a machine by its IP address, and returns its port, if any. Host names are kept, because they can move with their
-/// owner.
+/// If the address contains the IP address of a specific machine, returns `Some` with its optional port.
+/// Returns `None` for wildcard and loopback addresses, and for host names, which may also be valid for the new machine.
 fn address(text: &str) -> Option<Option<u16>> {
     let text = text.split_once("://").map_or(text, |(_, rest)| rest);
     let text = text.split('/').next().unwrap_or_default();

@@ -14,7 +14,7 @@ pub(crate) fn resolve(config: &mut Config, env: &Env, given: &Given, moved_in: b
     let home = Path::new(env.get("HOME").filter(|h| h.starts_with('/')).unwrap_or("/var/lib"));
     for (key, path) in places(config) {
         let Some(whole) = whole(path, home, env.folder()) else { continue };
-        // A service runs in the folder `/`, which is probably not intended here.
+        // A systemd service runs in `/`, so a relative path probably does not mean what the user intended.
         if !path.starts_with('~') && env.folder() == Some(Path::new("/")) {
             warnings.push(format!("{key} = {path:?} means {whole}, as the node is started in /: write the whole path"));
         }
@@ -23,17 +23,17 @@ pub(crate) fn resolve(config: &mut Config, env: &Env, given: &Given, moved_in: b
     if let Some(logs) = whole(&config.logger.dir, home, None) {
         config.logger.dir = logs;
     }
-    // Without a token the API answers only this machine (docs/protocol/configuration.md §5). In a container that would be only the container itself,
-    // so there the published ports decide who can connect.
+    // Without a token the API listens only on loopback (docs/protocol/configuration.md §5).
+    // In a container nothing outside could reach it then, so it listens on all addresses, and the published ports control access.
     let in_container = env.get("WK_CONTAINER").is_some_and(|v| !v.is_empty());
     let open = !config.https_only && (!config.manager_token.is_empty() || in_container);
-    // COMPAT: the first release had no demo, but its example file has both keys with these values. A file that still has them does not ask for a
-    // demo.
+    // COMPAT: the first release had no demo, but its example file set `demo.on` and `demo.addr` to these values.
+    // If a file still has them, they count as not set.
     let example = config.demo.on && config.demo.addr == ListenAddr::any(5172);
     let kept = example && given.contains_key("demo.on") && !given.contains_key("demo.kill");
     if kept {
         warnings.push(
-            "the chat demo is not open to other machines, as its lines are those of an old example: demo.kill: false opens it".into(),
+            "the chat demo is closed to other machines, because its settings come from an old example: demo.kill: false opens it".into(),
         );
     }
     let asked = |key: &str| given.contains_key(key) && !(kept && key.starts_with("demo."));
@@ -48,11 +48,12 @@ pub(crate) fn resolve(config: &mut Config, env: &Env, given: &Given, moved_in: b
     }
     // The demo gives tokens to anonymous visitors.
     config.demo.on &= asked("demo.on") || config.mode != Mode::Release && !config.token_auth_on;
-    // In a container whose configuration does not mention the demo, do not warn: only published ports can be reached.
+    // Do not warn in a container whose configuration does not mention the demo, because only published ports can be reached.
     let is_written = asked("demo.on") || asked("demo.addr");
     if config.demo.on && !config.demo.addr.0.ip().is_loopback() && !asked("demo.kill") && (is_written || !in_container) {
         warnings.push(format!(
-            "whoever reaches {} can use the chat demo, which gives out tokens: demo.on: false closes it, demo.kill: false says that it is meant",
+            "whoever reaches {} can use the chat demo, which gives out tokens: set demo.on: false to close it, \
+             or demo.kill: false to keep it",
             config.demo.addr
         ));
     }
@@ -70,7 +71,7 @@ fn whole(typed: &str, home: &Path, folder: Option<&Path>) -> Option<String> {
     Some(whole.components().collect::<PathBuf>().display().to_string())
 }
 
-/// Keys whose relative paths begin in the folder where the node was started. `logger.dir` is not included, because it begins in `rootDir`.
+/// Keys whose paths are relative to the folder in which the node was started. `logger.dir` is not included, because it is relative to `rootDir`.
 fn places(config: &mut Config) -> [(&'static str, &mut String); 11] {
     [
         ("rootDir", &mut config.root_dir),
@@ -88,11 +89,11 @@ fn places(config: &mut Config) -> [(&'static str, &mut String); 11] {
 }
 
 impl Config {
-    /// Returns a text for users of the original, if only this machine can reach the HTTP API. The API of the original answers all machines.
+    /// Returns a warning if only this machine can reach the HTTP API. It is meant for users of the original, whose API is open to all machines.
     pub fn api_is_local(&self) -> Option<String> {
         let text = format!(
-            "the HTTP API answers this machine only (httpAddr is {}), that of the original answers all: set managerToken, which your backend then sends, or \
-             httpAddr: 0.0.0.0:{}",
+            "the HTTP API answers this machine only (httpAddr is {}), unlike the original: set managerToken and send it from your \
+             backend, or set httpAddr: 0.0.0.0:{}",
             self.http_addr,
             self.http_addr.port()
         );
@@ -114,7 +115,7 @@ impl Config {
         if self.storage.raft_dir.is_empty() { self.data_path().join("raft") } else { PathBuf::from(&self.storage.raft_dir) }
     }
 
-    /// Log folder: `logger.dir`. A relative path begins in `rootDir`.
+    /// Log folder: `logger.dir`, relative to `rootDir` unless it is absolute.
     pub fn logs_path(&self) -> PathBuf {
         self.root_path().join(Path::new(&self.logger.dir))
     }
@@ -159,7 +160,7 @@ impl Config {
         }
     }
 
-    /// Addresses for clients on a machine with this address: TCP, WebSocket, WebSocket with TLS, and TCP with TLS. Empty: the listener is off.
+    /// Returns the addresses advertised to clients, in this order: TCP, WebSocket, WebSocket with TLS, TCP with TLS. Empty: the listener is off.
     #[must_use]
     pub fn for_clients(&self, machine_ip: IpAddr) -> [String; 4] {
         let at = |addr: Option<ListenAddr>| addr.map_or(machine_ip, |addr| addr.reached_at(machine_ip));

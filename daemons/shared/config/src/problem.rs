@@ -18,9 +18,9 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// Returns the text for a start that ignores the value.
+    /// Returns the warning to log when the node starts and ignores this value.
     pub fn as_left_out(&self) -> String {
-        format!("{} = {:?} does not hold: expected {} ({})", self.key, self.value, self.allowed, self.place)
+        format!("{} = {:?} is ignored: expected {} ({})", self.key, self.value, self.allowed, self.place)
     }
 }
 

@@ -35,7 +35,7 @@ pub fn runtime_bases(config: &Config, env: &Env, uid: u32) -> Vec<PathBuf> {
 /// Returns the runtime folder of the node: `<base>/<nodeId>`. `usable` returns true if a base folder exists or can be created, and this process can
 /// write to it. If none is usable, the last one is returned. The caller must create the folder with mode 0700 and check its owner.
 ///
-/// A folder that systemd removes when the user logs out ([`goes_at_logout`]) is used only if the node already has its folder there.
+/// A base folder that systemd removes when the user logs out ([`goes_at_logout`]) is used only if the node's folder already exists in it.
 ///
 /// # Errors
 /// [`RuntimeError::TooLong`] when the base is longer than [`RUNTIME_BASE_BYTES_MAX`].
@@ -54,13 +54,13 @@ pub fn runtime_dir(config: &Config, env: &Env, uid: u32, usable: impl Fn(&Path) 
 pub fn is_trusted_base(base: &Path, uid: u32) -> bool {
     let is_ours = |of: &Metadata| of.uid() == 0 || of.uid() == uid;
     let Ok(there) = base.metadata() else { return true };
-    // The owner of `/run/wukongim` got it from root.
+    // Another owner is also trusted if only root or this user can create folders in the parent, as for `/run/wukongim`.
     let is_given = || base.parent().and_then(|parent| parent.metadata().ok()).is_some_and(|of| is_ours(&of) && of.mode() & 0o002 == 0);
     is_ours(&there) || is_given()
 }
 
-/// True when systemd removes the folder at the end of the user's last session. It stays if lingering is enabled for the user; then `lingering` has a
-/// file with the user's name. Source: pam_systemd(8), loginctl(1).
+/// True when systemd removes the folder at the end of the user's last session. It does not if lingering is enabled for the user, which is shown by a
+/// file with the user's name in the folder `lingering`. Source: pam_systemd(8), loginctl(1).
 fn goes_at_logout(base: &Path, env: &Env, lingering: &Path) -> bool {
     let user = env.get("USER").or(env.get("LOGNAME")).filter(|user| !user.is_empty() && !user.contains('/'));
     base.starts_with("/run/user") && !user.is_some_and(|user| lingering.join(user).exists())

@@ -83,7 +83,7 @@ section! {
         tls_addr: Option<ListenAddr> = None, "tlsAddr";
         /// Address of the business API with TLS, in addition to `httpAddr`. Default: off.
         https_addr: Option<ListenAddr> = None, "httpsAddr";
-        /// True: other machines reach API, pages and demo only through `httpsAddr`, except at addresses that are set explicitly. Default false.
+        /// True: API, manager and demo listen only on loopback unless their address is set, so other machines must use `httpsAddr`. Default false.
         https_only: bool = false, "httpsOnly";
         /// Verify CONNECT tokens. Default false.
         token_auth_on: bool = false, "tokenAuthOn";
@@ -91,7 +91,7 @@ section! {
         manager_token: Secret = Secret::default(), "managerToken";
         /// Uid of the manager account.
         manager_uid: String = "____manager".into(), "managerUID";
-        /// True: allow lists of persons are not checked. Default true.
+        /// True: allow lists are not checked for person channels. Default true.
         whitelist_off_of_person: bool = true, "whitelistOffOfPerson";
         /// True: payloads are not encrypted. Default false.
         disable_encryption: bool = false, "disableEncryption";
@@ -113,7 +113,7 @@ section! {
         wss_config: WssConfig = "wssConfig";
         /// Tokens of users, and the port on which they read their own data.
         clients: Clients = "clients";
-        /// Addresses that clients get.
+        /// Addresses advertised to clients.
         external: External = "external";
         /// Addresses for clients in the internal network.
         intranet: Intranet = "intranet";
@@ -181,7 +181,7 @@ section! {
 }
 
 section! {
-    /// Addresses that clients get. Empty ones are derived, see [`Config::external_tcp_addr`] and its neighbours.
+    /// Addresses advertised to clients. Empty ones are derived: see [`Config::external_tcp_addr`] and the other `external_*` methods.
     External {
         /// Host of the derived addresses. Empty: the first address of this machine in its own network.
         ip: String = String::new(), "ip";
@@ -297,11 +297,11 @@ section! {
 section! {
     /// Repeated sending of messages to a connection that does not confirm them with RECVACK.
     MessageRetry {
-        /// First pause. Default 60s.
+        /// Time before the first retry. Default 60s.
         interval: Duration = s(60), "interval", ms(100)..=h(1);
-        /// Interval of the check. Default 30s.
+        /// Interval of the scan for messages to send again. Default 30s.
         scan_interval: Duration = s(30), "scanInterval", ms(100)..=h(1);
-        /// Attempts. Default 5.
+        /// Maximum number of attempts. Default 5.
         max_count: u32 = 5, "maxCount", 1..=1000;
     }
 }
@@ -319,7 +319,7 @@ section! {
     CustomerService {
         /// Suffix of the uids of visitors.
         visitors_suffix: String = "___vstr".into(), "visitorsSuffix";
-        /// False: there are no visitors, and every user needs a token. Not set or true: visitors need no token until one is set for them.
+        /// False: every user needs a token. Not set or true: a visitor can log in without a token, until a token is set for that visitor.
         visitors_on: Option<bool> = None, "visitorsOn";
     }
 }
@@ -329,7 +329,7 @@ section! {
     Datasource {
         /// URL; empty: none.
         addr: String = String::new(), "addr";
-        /// Data that the node requests from the backend for a channel without data of its own. Default: none.
+        /// Kinds of channel data that the node requests from the backend when it has none stored for the channel. Default: none.
         pull: Vec<Pull> = Vec::new(), "pull";
     }
 }

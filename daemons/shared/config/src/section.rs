@@ -59,13 +59,13 @@ pub(crate) trait Section {
 
 /// Visitor of keys, which sets them, shows them, or collects their names.
 pub(crate) trait Walk {
-    /// Visits one key of the current section. `check` refuses values outside the range and returns the allowed ones.
+    /// Visits one key of the current section. `check` is the range check of the key, if it has one.
     fn field(&mut self, key: &'static str, slot: &mut dyn Value, check: Option<&dyn Check>);
     /// Enters a section. Its name may contain dots.
     fn enter(&mut self, section: &str);
     /// Leaves the section.
     fn leave(&mut self);
-    /// Returns the number of items that the current list must have for this visit. `now` is the present number.
+    /// Returns the length to which the current list is resized before its items are visited. `now` is its present length.
     fn items(&mut self, now: usize) -> usize;
 }
 
@@ -118,7 +118,7 @@ impl<T: Value + PartialOrd + Default> Check for Bounds<T> {
     }
 }
 
-/// Slot for a value with a range of `T`: the value itself, or an optional one.
+/// Field that can be checked against a range of `T`: either `T` or `Option<T>`.
 pub(crate) trait Ranged<T>: Value {}
 
 impl<T: Value> Ranged<T> for T {}

@@ -7,7 +7,7 @@ use encoding_rs::{Encoding, GB18030, UTF_16BE, UTF_16LE, WINDOWS_1252};
 
 /// Replaces a byte in an unknown encoding.
 const UNKNOWN: char = char::REPLACEMENT_CHARACTER;
-/// Encodings in which a message shows a line, so that the user can choose one. They are the most common ones of Chinese and Western editors.
+/// Most common encodings of Chinese and Western editors. An error message shows an undecodable line in each of them, so that the user can choose.
 const LIKELY: [&Encoding; 2] = [GB18030, WINDOWS_1252];
 
 /// A decoded file.
@@ -40,7 +40,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Decoded, (usize, String)> {
     };
     let text = lines(text);
     match text.lines().position(|line| line.contains('\0')) {
-        Some(before) => Err((before + 1, "a zero byte: the file is damaged, or no text".to_owned())),
+        Some(before) => Err((before + 1, "a zero byte: the file is damaged or is not text".to_owned())),
         None => Ok(Decoded::Text(text)),
     }
 }
@@ -76,7 +76,7 @@ fn strict(encoding: &'static Encoding, bytes: &[u8]) -> Option<String> {
     (!damaged).then(|| text.into_owned())
 }
 
-/// Detects UTF-16 without a byte order mark, because the first character of a configuration is ASCII. Source: YAML 1.2.2, 5.2.
+/// Detects UTF-16 without a byte order mark. This relies on the first character being ASCII. Source: YAML 1.2.2, 5.2.
 fn wide(bytes: &[u8]) -> Option<&'static Encoding> {
     match bytes {
         [0, 1..=u8::MAX, ..] => Some(UTF_16BE),
@@ -91,7 +91,7 @@ fn named(bytes: &[u8]) -> Option<&'static Encoding> {
         let line = String::from_utf8_lossy(line);
         let name = line.trim_start().strip_prefix('#')?.split_once("coding")?.1.trim_start_matches([':', '=', ' ']);
         let name = name.split(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c)).next()?;
-        // Vim uses this name.
+        // Vim calls GBK "cp936".
         Encoding::for_label(if name.eq_ignore_ascii_case("cp936") { b"gbk" } else { name.as_bytes() })
     })
 }

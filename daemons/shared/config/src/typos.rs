@@ -1,5 +1,5 @@
-//! Finds characters that look like those of YAML but are different: a Chinese colon, a non-breaking space, curly quotes, a tab. YAML reads them as
-//! text, so that a key is missed or has a wrong value. Each such line is reported with the probable intention. Nothing is corrected silently.
+//! Finds characters that look like YAML syntax but are not: a Chinese colon, a non-breaking space, curly quotes, a tab. YAML reads them as text, so
+//! that a key is missed or has a wrong value. Each such line is reported with a suggested correction. Nothing is corrected silently.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +36,7 @@ impl Words {
         words
     }
 
-    /// True when the word is known. Only a section, or a key that is not set, can have no value (`bare`).
+    /// True when the word is the name of a key. If the line has no value (`bare`), the name of a section also counts.
     fn has(&self, word: &str, bare: bool) -> bool {
         let word = word.to_ascii_lowercase();
         let last = word.rsplit('.').next().unwrap_or_default();
@@ -137,8 +137,8 @@ fn is_secret(key: &str) -> bool {
     crate::load::is_secret_key(key) || key.eq_ignore_ascii_case("users")
 }
 
-/// Corrects a value. If all other characters are ASCII, lookalikes are typos. A value with letters of another language keeps its own punctuation. A
-/// secret may have any characters, except for the quotes around it and invisible characters.
+/// Corrects a value. Lookalike characters count as typos only if all other characters are ASCII, so text in another language keeps its punctuation.
+/// In a secret, only the surrounding quotes, unusual spaces and invisible characters are corrected.
 fn meant_value(value: &str, secret: bool, faults: &mut Vec<String>) -> String {
     let ascii = !secret && value.chars().all(|c| c.is_ascii() || plain(c).is_some() || is_invisible(c));
     let quoted = value.chars().count() > 1 && value.starts_with(is_quote) && value.ends_with(is_quote);
@@ -179,7 +179,7 @@ fn is_invisible(c: char) -> bool {
     matches!(c, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
 }
 
-/// True for joiners, which some languages need.
+/// True for the zero-width joiner and non-joiner, which some languages need.
 fn is_joiner(c: char) -> bool {
     matches!(c, '\u{200c}' | '\u{200d}')
 }

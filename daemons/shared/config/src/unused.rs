@@ -45,7 +45,7 @@ const KEYS: &[&str] = &[
     "deliver.",
 ];
 
-/// Keys of the schema that have no effect. The shipped file mentions other keys of this kind.
+/// Keys that are in the schema but have no effect. Other such keys are marked in the shipped `wukongim.yaml`.
 pub(crate) const UNREAD: [&str; 7] =
     ["auth.on", "auth.kind", "pprofOn", "logger.lineNum", "channel.onlineCmdChannelId", "cluster.apiUrl", "benchApi.token"];
 
@@ -59,7 +59,7 @@ pub(crate) fn is_of_original(key: &str) -> bool {
     is_unused(key) || UNREAD.iter().any(|unread| unread.eq_ignore_ascii_case(key)) && !is_own_section(key)
 }
 
-/// True for sections that the original does not have. An unknown key there is a mistake, and not a key of another version.
+/// True when the key is in a section that the original does not have. An unknown key there is an error, because it cannot come from the original.
 pub(crate) fn is_own_section(key: &str) -> bool {
     const OWN: &[&str] = &[
         "raft",

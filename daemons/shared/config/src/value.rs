@@ -138,7 +138,7 @@ impl<T: Value + Default + Clone> Value for Option<T> {
     }
 }
 
-/// Marks the end of each list item in the text for other processes, if an item contains a space.
+/// Terminates each list item when the configuration is passed to another process. It is only used if an item contains a space.
 pub(crate) const ITEM_END: char = '\u{1f}';
 
 /// Item of a list value.

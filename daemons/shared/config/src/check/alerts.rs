@@ -17,14 +17,14 @@ fn faults<'a>(receiver: &'a AlertReceiver, before: &[AlertReceiver]) -> Vec<Faul
     let wrong_secret = match kind {
         AlertKind::Webhook => wrong_secret(&receiver.secret),
         AlertKind::Feishu | AlertKind::DingTalk => (receiver.secret.len() > 1).then_some("one secret"),
-        _ => (!receiver.secret.is_empty()).then_some("nothing: all that is secret here belongs to url"),
+        _ => (!receiver.secret.is_empty()).then_some("nothing: this kind of receiver has its secret in url"),
     };
     let wrong_to = match (kind, receiver.to.as_slice()) {
         (AlertKind::Mail, to) if to.is_empty() || !to.iter().all(|to| is_mailbox(to)) => Some("addresses such as ops@example.com"),
         (AlertKind::Mail, _) | (_, []) => None,
         _ => Some("nothing: it is for mail, whose url begins with smtps://"),
     };
-    // Hide the address of a chat, because whoever knows it can write there.
+    // Never show the URL, because anybody who knows it can post to the chat.
     let hidden = if url.is_empty() { "" } else { "***" };
     let to = receiver.to.first().map_or("", String::as_str);
     let wrong_from = (!receiver.from.is_empty() && !is_mailbox(&receiver.from)).then_some("an address such as node@example.com");
@@ -40,7 +40,7 @@ fn wrong_http(url: &str) -> Option<&'static str> {
     (!fits).then_some("http://… or https://…, or smtps://user:password@host for mail")
 }
 
-/// Checks the visible parts of the address. The api parses it completely.
+/// Roughly checks the form of the URL, and returns the expected form if it is wrong. The api daemon parses it completely.
 fn wrong_mail_server(url: &str) -> Option<&'static str> {
     let lower = url.to_ascii_lowercase();
     let Some((scheme @ ("smtp" | "smtps"), rest)) = lower.split_once("://") else {
@@ -48,15 +48,15 @@ fn wrong_mail_server(url: &str) -> Option<&'static str> {
     };
     let server = rest.split(['/', '?', '#']).next().unwrap_or_default();
     match server.rsplit_once('@') {
-        None if rest.contains('@') => Some("the signs / ? # of a user or password as %2F %3F %23"),
+        None if rest.contains('@') => Some("/ ? # in a user or password to be written as %2F %3F %23"),
         Some((user, _)) if user.contains(':') && scheme == "smtp" && !rest.contains("tls=required") => {
             Some("smtps://…, or ?tls=required at its end: a password is not sent in clear")
         }
-        found => found.map_or(server, |(_, host)| host).is_empty().then_some("a host behind smtps://"),
+        found => found.map_or(server, |(_, host)| host).is_empty().then_some("a host after smtps://"),
     }
 }
 
-/// `ops@example.com`, or `Operators <ops@example.com>`.
+/// True for `ops@example.com` or `Operators <ops@example.com>`.
 fn is_mailbox(text: &str) -> bool {
     text.trim_end_matches('>')
         .split_once('@')

@@ -46,7 +46,7 @@ pub(super) fn each<T>(
     }
 }
 
-/// Returns the rules for a name, if this one is invalid. `taken` has the names of the earlier items of the kind `what`.
+/// If the name is invalid, returns a description of valid names. `what` is the kind of item, and `taken` has the names of the earlier items.
 pub(super) fn wrong_name<'a>(name: &str, what: &str, mut taken: impl Iterator<Item = &'a str>) -> Option<String> {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     if name.is_empty() {
@@ -62,7 +62,7 @@ fn faults<'a>(endpoint: &'a Endpoint, before: &[Endpoint]) -> Vec<Fault<'a>> {
     let mut faults = Vec::new();
     let name = endpoint.name.as_str();
     let wanted = if name.eq_ignore_ascii_case(DEFAULT_ENDPOINT) {
-        Some("another name: this one means webhook.httpAddr".to_owned())
+        Some("another name: this one is reserved for webhook.httpAddr".to_owned())
     } else {
         wrong_name(name, "endpoint", before.iter().map(|other| other.name.as_str()))
     };
@@ -76,7 +76,7 @@ fn faults<'a>(endpoint: &'a Endpoint, before: &[Endpoint]) -> Vec<Fault<'a>> {
     faults
 }
 
-/// Returns the rules for secrets, if these are invalid.
+/// If the secrets are invalid, returns a description of valid ones.
 pub(super) fn wrong_secret(secrets: &[Secret]) -> Option<&'static str> {
     if secrets.len() > 2 {
         return Some("one secret, or two while it is being changed");
@@ -85,7 +85,7 @@ pub(super) fn wrong_secret(secrets: &[Secret]) -> Option<&'static str> {
     wrong.then_some("whsec_ and 24 to 64 random bytes in base64: `echo whsec_$(openssl rand -base64 24)` makes one")
 }
 
-/// Checks the visible parts of the address. The api parses it completely.
+/// Roughly checks the form of the URL. The api daemon parses it completely.
 fn is_url(url: &str) -> bool {
     match url.split_once("://") {
         Some(("http" | "https", rest)) => !rest.is_empty() && !rest.starts_with(['/', ':', '?', '#']),

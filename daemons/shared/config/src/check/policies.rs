@@ -1,4 +1,4 @@
-//! Checks between the numbers in the policy of a daemon.
+//! Checks that the values in the supervisor's policy for a daemon are consistent with each other.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use crate::value::Value;
 
 /// Two keys of a daemon and the condition between them.
 struct Pair {
-    /// Key with the value that must not be too small.
+    /// Name and value of the key that must have the larger value.
     high: (&'static str, Duration),
     low: (&'static str, Duration),
     holds: bool,
-    /// Condition for `high` relative to `low`, and for `low` relative to `high`.
+    /// Wording for the error message: first how `high` must compare to `low`, then how `low` must compare to `high`.
     words: [&'static str; 2],
 }
 
@@ -37,13 +37,13 @@ fn pairs(policy: &DaemonPolicy) -> [Pair; 2] {
     ]
 }
 
-/// Refuses the key that was set. If both were set, it refuses the lower one.
+/// Reports each pair that violates its condition. The problem names the key that was set, or `low` if both were set.
 pub(super) fn check(config: &Config, given: &Given, problems: &mut Vec<Problem>) {
     for daemon in Daemon::ALL {
         for Pair { high, low, holds, words: [high_must, low_must] } in pairs(config.supervisor.daemons.of(daemon)) {
             let path = |key: &str| format!("supervisor.daemons.{daemon}.{key}");
             let place = |key: &str| given.get(&path(key).to_ascii_lowercase());
-            // A value outside its range is already refused, and says nothing about the other key.
+            // Skip a pair in which one value was already refused as out of range.
             let refused = |key: &str| problems.iter().any(|p| p.key == path(key));
             if holds || refused(high.0) || refused(low.0) {
                 continue;

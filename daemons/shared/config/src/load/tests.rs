@@ -18,7 +18,7 @@ fn the_shipped_file_is_the_default() {
     assert_eq!(shipped, default);
 }
 
-/// Each key is in the file as a line, or as a comment that shows it.
+/// Each key must appear in the file, either set or commented out.
 #[test]
 fn every_key_is_in_the_shipped_file() {
     let bare = |line: &'static str| line.trim_start().trim_start_matches("# ").trim_start().trim_start_matches("- ").to_owned();
@@ -57,7 +57,7 @@ fn flag_beats_environment_beats_file() {
     assert_eq!(config.external.tcp_addr, "1.2.3.4:5");
 }
 
-/// The key occurs twice, and its default does not fit the other values. Neither matters.
+/// `wsAddr` occurs twice, and its default conflicts with `addr`. Neither is reported when the key is treated as not set.
 #[test]
 fn a_key_that_counts_as_not_set_has_no_problems() {
     let text = "addr: tcp://0.0.0.0:5200\nwsAddr: nowhere\nWsAddr: nowhere\n";
@@ -105,7 +105,7 @@ fn unknown_variables_are_named_once() {
 #[test]
 fn two_spellings_are_an_error() {
     let err = yaml("httpAddr: 127.0.0.1:1\nhttpaddr: 127.0.0.1:2\n").unwrap_err();
-    assert!(err.to_string().contains("stands in line 1"), "{err}");
+    assert!(err.to_string().contains("is in line 1"), "{err}");
 }
 
 #[test]
@@ -335,7 +335,7 @@ fn endpoints_that_cannot_be_used_are_refused_together() {
     let error = yaml(&text).unwrap_err().to_string();
     let at = "webhook.endpoints";
     for told in [
-        "1.name = \"default\" is refused: expected another name: this one means webhook.httpAddr (wukongim.yaml:3)",
+        "1.name = \"default\" is refused: expected another name: this one is reserved for webhook.httpAddr (wukongim.yaml:3)",
         "1.url = \"b/x\" is refused: expected http://…, https://… or grpc://host:port (wukongim.yaml:4)",
         "2.name = \"\" is refused: expected a name (wukongim.yaml:5)",
         "2.events = \"msg.notfy\" is refused: expected msg.notify, msg.offline, user.onlinestatus (wukongim.yaml:6)",
@@ -384,7 +384,7 @@ fn receivers_of_alerts_that_cannot_be_used_are_refused_together() {
         "1.url = \"***\" is refused: expected smtps://…, or ?tls=required at its end: a password is not sent in clear (wukongim.yaml:3)",
         "1.to = \"x\" is refused: expected addresses such as ops@example.com",
         "2.name = \"a\" is refused: expected a name that no other receiver has",
-        "2.url = \"***\" is refused: expected the signs / ? # of a user or password as %2F %3F %23",
+        "2.url = \"***\" is refused: expected / ? # in a user or password to be written as %2F %3F %23",
         "3.url = \"***\" is refused: expected http://…",
         "3.to = \"o@b\" is refused: expected nothing",
         "4.secret = \"***\" is refused: expected nothing",
@@ -446,7 +446,7 @@ fn secrets_that_sign_tokens_are_long_and_sign_nothing_else() {
         assert!(problems.contains("clients.secret") && !problems.contains("short"), "{problems}");
     }
     let shared = yaml(&format!("clients: {{secret: [{long}x, {long}]}}\njwt: {{secret: {long}}}")).unwrap_err().to_string();
-    assert!(shared.contains("another text than jwt.secret") && !shared.contains(&long), "{shared}");
+    assert!(shared.contains("a secret other than jwt.secret") && !shared.contains(&long), "{shared}");
 }
 
 /// All settings of the original about several nodes.
@@ -502,7 +502,7 @@ fn a_limit_that_cannot_be_kept_is_told() {
     assert_eq!((retention.types.group.max_count, retention.types.live.max_age), (Some(Exact(1000)), Some(Exact(Duration::ZERO))));
 }
 
-/// Values without a unit, or smaller or larger than anyone would want: key, value, and the advice in the message.
+/// Values that are probably mistakes (no unit, too small, too large or malformed): key, value, and the advice expected in the message.
 const NOT_MEANT: &[(&str, &str, &str)] = &[
     ("connIdleTime", "180", "a time with its unit: write 180s or 180m"),
     ("tag.expire", "20", "write 20s, 20m or 20h"),
@@ -568,12 +568,12 @@ fn values_that_can_be_meant_hold() {
         (loaded.config.retention.total_bytes, loaded.config.storage.flush_every),
         (Some(Exact(ByteSize::gib(50))), Duration::from_secs(20))
     );
-    // The first releases used nanoseconds here, too.
+    // The first releases also accepted nanoseconds for retention limits.
     let nanoseconds = yaml("retention: {maxAge: 7776000000000000, types: {2: {maxAge: 3600000000000}}}").unwrap();
     let (all, groups) = (nanoseconds.config.retention.max_age, nanoseconds.config.retention.types.group.max_age);
     assert_eq!((all, groups), (Some(Exact(Duration::from_secs(90 * 86_400))), Some(Exact(Duration::from_secs(3600)))));
     assert!(nanoseconds.left_out.is_empty(), "{:?}", nanoseconds.left_out);
-    // They also accepted small sizes.
+    // The first releases also accepted small sizes.
     let small = yaml("retention: {maxBytes: 20KB, totalBytes: 500000, types: {2: {maxBytes: 100KB}}}").unwrap();
     let (all, size) = (&small.config.retention, |size| Some(Exact(size)));
     assert_eq!((all.max_bytes, all.total_bytes), (size(ByteSize::kib(20)), size(ByteSize(500_000))));

@@ -1,4 +1,5 @@
-//! Files with typical mistakes of people and editors. They give the same result as a correct file, or a message with line, cause and advice.
+//! Tests files with typical mistakes made by people or text editors.
+//! Each must load like the correct file, or give a message with line, cause and advice.
 
 use std::fs;
 
@@ -26,17 +27,20 @@ fn a_key_in_the_wrong_place_is_told_where_it_belongs() {
     for (text, told) in [
         ("external:\nip: 1.2.3.4\ntcpAddr: 1.2.3.4:5\n", "unknown key: ip (w.yaml:2), it belongs to external in line 1: indent it"),
         ("external:\nip: 1.2.3.4\ntcpAddr: 1.2.3.4:5\n", "unknown key: tcpAddr (w.yaml:3), it belongs to external in line 1: indent it"),
-        ("external:\nwsAddr: 127.0.0.1:5\n", "wsAddr (w.yaml:2) stands below external in line 1, not in it: indent it if it belongs there"),
+        (
+            "external:\nwsAddr: 127.0.0.1:5\n",
+            "wsAddr (w.yaml:2) follows external in line 1 but is not in it: indent it if it belongs there",
+        ),
         (
             "external:\n  webhook:\n    httpAddr: http://x\n",
-            "unknown key: external.webhook.httpAddr (w.yaml:3), webhook belongs to the beginning of a line: webhook.httpAddr",
+            "unknown key: external.webhook.httpAddr (w.yaml:3), webhook must not be indented: webhook.httpAddr",
         ),
-        ("manager:\n  managerToken: x\n", "unknown key: manager.managerToken (w.yaml:2), managerToken belongs to the beginning of a line"),
+        ("manager:\n  managerToken: x\n", "unknown key: manager.managerToken (w.yaml:2), managerToken must not be indented"),
         ("tcpAddr: 1.2.3.4:5\n", "unknown key: tcpAddr (w.yaml:1), did you mean external.tcpAddr or intranet.tcpAddr?"),
         ("gateway:\n  frameBytes: 1MB\n", "expected a known key, did you mean limits.frameBytes? (w.yaml:2)"),
         (
             "external: 1.2.3.4\n",
-            "unknown key: external (w.yaml:1), it is a section: its keys stand below it, indented, each as `key: value`",
+            "unknown key: external (w.yaml:1), it is a section: write its keys below it, indented, each as `key: value`",
         ),
         ("addr:\n  host: x\n", "unknown key: addr.host (w.yaml:2), addr takes a value and no keys"),
         ("tokenAuth: true\n", "did you mean tokenAuthOn?"),
@@ -54,10 +58,10 @@ fn a_section_may_stand_twice_and_a_key_may_not() {
     let text = "external:\n  ip: 1.2.3.4\nmode: debug\nexternal:\n  tcpAddr: 1.2.3.4:5\n";
     let config = load(&Inputs { file: Some(("w.yaml", text)), ..Inputs::default() }).unwrap().config;
     assert_eq!((config.external.ip.as_str(), config.external.tcp_addr.as_str()), ("1.2.3.4", "1.2.3.4:5"));
-    assert!(said(text).contains("external stands twice, in lines 1 and 4 of w.yaml: both hold; put their keys together"));
+    assert!(said(text).contains("external occurs twice, in lines 1 and 4 of w.yaml: both are used; merge them"));
     assert!(
         said("managerToken: a\nmanagerToken: b\n")
-            .contains("managerToken = \"***\" is refused: expected each key once; it stands in line 1 as well (w.yaml:2)")
+            .contains("managerToken = \"***\" is refused: expected each key once; it is in line 1 as well (w.yaml:2)")
     );
 }
 
@@ -73,7 +77,7 @@ fn typos_are_told_with_the_line_that_was_meant_and_all_else_as_well() {
     }
 }
 
-/// YAML reads these lines as a continued text, another key, or a value with quotes in it.
+/// YAML accepts these lines, but misreads them: as a continuation of the previous line, as a different key, or as a value that contains quotes.
 #[test]
 fn typos_that_yaml_takes_for_something_else_are_told_too() {
     for (text, told) in [
@@ -142,7 +146,7 @@ fn an_unknown_encoding_is_asked_for_with_the_line_that_matters() {
     assert!(saved(b"mode: debug\naddr: x\0\0\0").unwrap_err().to_string().contains("a zero byte"));
 }
 
-/// Processes get the configuration as text.
+/// The configuration is passed to daemons as text, and list items with spaces must survive that.
 #[test]
 fn items_with_spaces_stay_whole() {
     let text = "plugin: {env: [\"GREETING=hello world\", B=2]}\nauth: {users: [\"gus:two words:[*:r, texts:none]\"]}\n";

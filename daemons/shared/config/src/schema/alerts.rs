@@ -69,7 +69,8 @@ section! {
         url: Secret = Secret::default(), "url";
         /// Format of the alerts. Default auto.
         kind: AlertKind = AlertKind::Auto, "kind";
-        /// Secrets to sign each request. A webhook gets the signature of webhook endpoints. For Feishu and DingTalk it is the secret that they show.
+        /// Secrets to sign each request. Webhooks are signed like requests to webhook endpoints.
+        /// For Feishu and DingTalk, use the secret that the service issues.
         secret: Vec<Secret> = Vec::new(), "secret";
         /// Mail addresses of the receivers.
         to: Vec<String> = Vec::new(), "to";

@@ -6,11 +6,11 @@ use super::{TIME_MAX, s};
 use crate::value::{ListenAddr, Secret};
 
 section! {
-    /// Port on which users read their own lists and histories. They prove who they are with the token of their login.
+    /// Port on which users read their own conversation lists and message histories. They authenticate with their login token.
     Clients {
         /// Address. Default: there is no such port. Use [`Config::clients_addr`](super::Config::clients_addr).
         addr: Option<ListenAddr> = None, "addr";
-        /// True: with TLS, by the certificate of `tls`. Default false: a proxy in front of the port handles TLS.
+        /// True: the port uses TLS, with the certificate of the section `tls`. Default false: a proxy in front of the port handles TLS.
         tls: bool = false, "tls";
         /// Paths of [`CLIENT_PATHS`] that clients cannot use. Default: none.
         deny: Vec<String> = Vec::new(), "deny";

@@ -35,11 +35,11 @@ section! {
         channel_replica_count: u32 = 3, "channelReplicaCount", 1..=7;
         /// No effect: requests between nodes have their own limits. Default 10s.
         req_timeout: Duration = s(10), "reqTimeout", ms(100)..=s(60);
-        /// No effect: a node counts as away after 2s. In the original: missed pongs before that, in ticks of 150 ms. Default 30.
+        /// No effect: a node counts as unreachable after 2s. In the original: this timeout, in ticks of 150 ms without a pong. Default 30.
         pong_max_tick: u32 = 30, "pongMaxTick", 1..=10_000;
         /// True: connections between nodes are not encrypted. Default false.
         insecure: bool = false, "insecure";
-        /// Number of threads for the raft groups. 0 or not set: a quarter of the cores, at least 2, but 1 with up to 3 cores.
+        /// Number of threads for the raft groups. 0 or not set: 1 on a machine with up to 3 cores, otherwise a quarter of the cores, but at least 2.
         threads: u16 = 0, "threads", 0..=64;
     }
 }
@@ -63,7 +63,7 @@ section! {
     Storage {
         /// Folder of the raft log; empty: inside the data folder.
         raft_dir: String = String::new(), "raftDir";
-        /// Confirms the loss of a part of the raft log, by the words from the error message that asks for them. Empty: no loss is accepted.
+        /// Confirms that a part of the raft log is lost. Set it to the text that the error message gives. Empty: no loss is accepted.
         accept_log_loss: String = String::new(), "acceptLogLoss";
         /// Size of the block cache; not set: depends on the memory of the machine.
         cache: Option<ByteSize> = None, "cache", ByteSize::mib(1)..=SIZE_MAX;
@@ -173,8 +173,8 @@ section! {
         outbound_bytes: ByteSize = ByteSize::mib(8), "outboundBytes", ByteSize::kib(64)..=ByteSize::gib(1);
         /// Maximum size of the waiting data of all connections of a gateway. Default 256MB.
         outbound_total_bytes: ByteSize = ByteSize::mib(256), "outboundTotalBytes", ByteSize::mib(1)..=ByteSize::gib(64);
-        /// Maximum number of messages that a user can send in a second, over all connections; 0: no limit. Short bursts of up to five seconds'
-        /// messages are allowed.
+        /// Maximum number of messages that a user can send in a second, over all connections; 0: no limit.
+        /// A short burst of up to five times this number is allowed.
         messages_per_second: u32 = 0, "messagesPerSecond", 0..=1_000_000;
         /// Maximum number of connections from one address; 0: no limit.
         connections_per_address: u32 = 0, "connectionsPerAddress";
@@ -190,14 +190,14 @@ section! {
         channel: u16 = 1, "channel", 1..=64;
         /// Default 1.
         push: u16 = 1, "push", 1..=64;
-        /// True: all three pools run in each of `user` processes. This uses a little less CPU, but a crash affects all three. Default false; read at
-        /// the start of the supervisor.
+        /// True: there are `user` worker processes, and each runs all three pools. This uses a little less CPU, but a crash affects all three.
+        /// Default false; read at the start of the supervisor.
         one_process: bool = false, "oneProcess";
     }
 }
 
 section! {
-    /// Limits for the links between the daemons: items that are sent and not yet received.
+    /// Limits for the items in flight on the links between daemons.
     Links {
         /// Maximum number of batches in flight.
         batches: u16 = 2, "batches", 1..=64;
@@ -213,12 +213,13 @@ section! {
         runtime_dir: String = String::new(), "runtimeDir";
         /// Maximum time from the start of a daemon until it is ready. Default 60s.
         start_timeout: Duration = s(60), "startTimeout", ms(100)..=h(1);
-        /// After this time, the stop of a whole node continues with deadlines of 1s. A store that writes its data keeps its own time. Default 75s.
+        /// If stopping the node takes longer than this, each remaining daemon gets only 1s. A store that is writing its data keeps its own deadline.
+        /// Default 75s.
         stop_timeout: Duration = s(75), "stopTimeout", ms(100)..=h(1);
         /// Number of retries after a failed start. Default 0.
         start_retries: u16 = 0, "startRetries", 0..=100;
-        /// Maximum number of processes that start at the same time. Each starts when its required daemons are ready. 0: no limit, and all start at
-        /// once. Default 0.
+        /// Maximum number of processes that start at the same time. With a limit, each waits until the daemons that it requires are ready.
+        /// Default 0: all start at once.
         start_parallelism: u16 = 0, "startParallelism", 0..=1000;
         /// Control groups (v2) for the daemons: `auto` (those that systemd delegates), `off`, or a folder in the control group tree. Default auto.
         cgroup: String = "auto".into(), "cgroup";
@@ -272,19 +273,19 @@ section! {
         start_timeout: Option<Duration> = None, "startTimeout", ms(100)..=h(24);
         /// Maximum time from SIGTERM to the end; not set: 10s (30s cluster, 45s gateway).
         stop_timeout: Option<Duration> = None, "stopTimeout", ms(100)..=h(24);
-        /// Maximum start time of a daemon that is visibly working (CPU, input, output); not set: 10m.
+        /// Extended start timeout for a daemon that still uses CPU or does I/O; not set: 10m.
         start_timeout_max: Option<Duration> = None, "startTimeoutMax", ms(100)..=TIME_MAX;
         /// True: after the start timeout the daemon gets SIGABRT, to write a core file, instead of SIGTERM. Default false.
         abort_on_timeout: bool = false, "abortOnTimeout";
-        /// If set, a daemon that is working at its stop deadline is killed only after this time. Not set: 5m for cluster, none for others.
+        /// If set, a daemon that is still busy at its stop deadline is killed only after this time. Not set: 5m for cluster, none for others.
         hard_stop_timeout: Option<Duration> = None, "hardStopTimeout", ms(100)..=TIME_MAX;
         /// Maximum number of restarts in a row before the supervisor gives up. The count is reset when the daemon was ready for `backoff.resetAfter`,
         /// and by `wkctl start` or `restart`. 0: no limit.
         max_restarts: u32 = 0, "maxRestarts";
         /// A daemon is restarted when it has reported "not ready" for this time, while all its required daemons are ready; not set: never.
         unready_restart: Option<Duration> = None, "unreadyRestart", ms(100)..=TIME_MAX;
-        /// If a crash loop lasts for this time, the node and the supervisor end with code 101. A crash loop is five crashes in a minute, without
-        /// being ready for `backoff.resetAfter` since then. Not set: restarts continue forever.
+        /// If a crash loop lasts for this time, the supervisor stops the node and exits with code 101. A crash loop begins with five crashes in a
+        /// minute, and ends when the daemon has been ready for `backoff.resetAfter`. Not set: restarts continue forever.
         escalate_after: Option<Duration> = None, "escalateAfter", ms(100)..=TIME_MAX;
         /// Handling of the daemon when the supervisor dies. Default adopt.
         orphans: Orphans = Orphans::Adopt, "orphans";
@@ -307,9 +308,8 @@ section! {
 }
 
 section! {
-    /// Pauses between the restarts of a daemon. There is none after the first crash, then `base`, and each further pause is `factor` times longer, up
-    /// to `cap`. A change applies from the next crash on; the current pause is not changed. Only the supervisor uses these settings: systemd restarts
-    /// the native units itself.
+    /// Pauses between the restarts of a daemon. The first restart is immediate, the second waits for `base`, and each further pause is `factor` times
+    /// longer, up to `cap`. A changed setting applies from the next crash on. Only the supervisor uses these settings, not the native systemd units.
     BackoffPolicy {
         /// First pause. Also used after a crash before the daemon was ready. Default 200ms.
         base: Exact<Duration> = Exact(ms(200)), "base", Exact(ms(1))..=Exact(h(1));
@@ -317,9 +317,9 @@ section! {
         factor: Exact<f64> = Exact(2.0), "factor", Exact(1.0)..=Exact(100.0);
         /// Longest pause, at least `base`. Default 30s.
         cap: Exact<Duration> = Exact(s(30)), "cap", Exact(ms(1))..=Exact(h(24));
-        /// Random part by which a pause is longer or shorter. Default 0.2.
+        /// Maximum fraction by which a pause is randomly made longer or shorter. Default 0.2.
         jitter: Exact<f64> = Exact(0.2), "jitter", Exact(0.0)..=Exact(1.0);
-        /// The crash count is reset when the daemon was ready for this time, and for twice the last pause. Default 60s.
+        /// The crash count is reset when the daemon has been ready for this time, or for twice the last pause if that is longer. Default 60s.
         reset_after: Exact<Duration> = Exact(s(60)), "resetAfter", Exact(s(1))..=Exact(h(24 * 7));
     }
 }

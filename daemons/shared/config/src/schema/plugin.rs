@@ -31,20 +31,20 @@ section! {
         memory_of: Vec<MemoryOf> = Vec::new(), "memoryOf";
         /// Environment variables for plugins, as `<name>=<value>`.
         env: Vec<Variable> = Vec::new(), "env";
-        /// Timeout of one plugin for a question about a message. Default 1s.
+        /// Timeout for one plugin to check a message before it is sent. Default 1s.
         timeout: Duration = s(1), "timeout", ms(10)..=s(60);
-        /// Timeout of all plugins together for a question about a message. Default 2s.
+        /// Timeout for all plugins together to check a message before it is sent. Default 2s.
         send_budget: Duration = s(2), "sendBudget", ms(10)..=s(4);
         /// Order in which plugins are asked. Default desc.
         order: PluginOrder = PluginOrder::Desc, "order";
         /// True: a message is sent even if a plugin fails to answer. False: it is refused with reason 15. Default false.
         fail_open: bool = false, "failOpen";
-        /// Numbers of required plugins. While one of them is away, all messages are refused with reason 15.
+        /// Ids ("numbers") of required plugins. While one of them is unavailable, all messages are refused with reason 15.
         required: Vec<String> = Vec::new(), "required";
-        /// True: plugins also answer messages of users for whom other plugins answer. Two plugins may then answer each other forever. Default false.
+        /// A bot is a user for whom a plugin answers. True: bots also answer other bots, so two of them may answer each other forever. Default false.
         bot_to_bot: bool = false, "botToBot";
-        /// Maximum time that a plugin needs for a message to a user for whom it answers. A plugin gets at most 1,800 messages within this time, and
-        /// further ones wait. Default 10s.
+        /// Maximum time that a plugin needs to handle a message to one of its bots.
+        /// A plugin gets at most 1,800 messages within this time, and further ones wait. Default 10s.
         receive_time: Duration = s(10), "receiveTime", ms(1)..=s(3600);
         /// Maximum time for a new plugin process to warm up before it is called. Default 3s.
         warmup: Duration = s(3), "warmup", ms(0)..=s(600);
@@ -64,7 +64,7 @@ section! {
 /// Memory limit of one plugin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemoryOf {
-    /// Number of the plugin.
+    /// Id ("number") of the plugin, such as `wk.plugin.search`.
     pub no: String,
     /// Memory limit.
     pub bytes: ByteSize,

@@ -1,4 +1,4 @@
-//! Values for keys where 0 is a normal value. These are keys that the original does not have, and a few of its keys.
+//! Wrapper for keys in which 0 is a normal value and does not mean "not set".
 
 use std::any::Any;
 

@@ -12,7 +12,7 @@ pub struct Network {
 
 /// The text is not an address or network.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("proxyProtocol.trusted: {0:?} is no address and no network")]
+#[error("proxyProtocol.trusted: {0:?} is not an IP address or network")]
 pub struct BadNetwork(pub String);
 
 impl Network {

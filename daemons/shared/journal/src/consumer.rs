@@ -20,13 +20,13 @@ pub trait Consumer: Send + Sync + 'static {
     /// Returns the messages of an entry, in order. `None`: the entry cannot be read. It is skipped and counted.
     fn messages(&self, entry: &pb::JournalEntry) -> Option<Vec<Message>>;
 
-    /// Takes a batch. After `Ok` its messages are not sent again, except after a crash.
+    /// Processes a batch. After `Ok` its messages count as *taken* and are not sent again, except after a crash.
     ///
     /// # Errors
-    /// [`Failure`]: the batch, or a part of it, is sent again. [`crate::suspect`] decides about a message that fails alone.
+    /// [`Failure`]: the batch, or a part of it, is sent again. If a batch of one message fails, [`crate::suspect`] decides what happens to it.
     ///
     /// # Cancel safety
-    /// The call may be dropped at a stop. Then the next run of the process sends the messages again.
+    /// The call may be dropped at shutdown. Then the next run of the process sends the messages again.
     async fn take(&self, batch: &Batch<'_>) -> Result<(), Failure>;
 
     /// Called when messages will not be sent any more, because they became dead letters. `messages` is their number.
@@ -46,13 +46,13 @@ pub struct Message {
     pub id: i64,
     /// Time at which the message was stored. Unit: s since 1970.
     pub timestamp_s: i64,
-    /// Lane of the message. A batch holds messages of one lane only.
+    /// The consumer uses lanes to keep messages apart: all messages of a batch have the same lane.
     pub lane: u8,
     /// Data for the consumer, in a format of its own.
     pub body: Bytes,
 }
 
-/// Kind of failure. Unless the consumer is away, a batch of several messages is sent again in smaller batches.
+/// Kind of failure. Except after [`Trouble::Away`], a batch of several messages is retried in smaller batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Trouble {
     /// The consumer accepts nothing at the moment.
@@ -61,13 +61,13 @@ pub enum Trouble {
     Refused,
     /// The consumer refused the messages because the batch is too large.
     TooLarge,
-    /// The consumer may accept a smaller batch. For a single message this is not a refusal.
+    /// The consumer may accept a smaller batch, for example after a timeout. For a single message this does not count as a refusal.
     TooMuch,
     /// The result is unknown: neither accepted nor refused. The messages may have crashed the consumer.
     Unclear,
 }
 
-/// A batch was not taken.
+/// The consumer did not accept a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
     /// Kind of failure.

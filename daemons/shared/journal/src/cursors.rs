@@ -12,7 +12,7 @@ use wk_proto::cluster::v1 as pb;
 use crate::journal::Journal;
 use crate::limits::SAVE_EVERY;
 
-/// Bucket number of cursors that count for a whole group.
+/// Special bucket number for a cursor that applies to a whole group.
 const WHOLE_GROUP: u32 = 0xffff;
 
 /// Creates the cursor of a consumer in a group.
@@ -42,7 +42,7 @@ impl Cursors {
         self.moved.lock().retain(|(name, _), _| &**name != consumer);
     }
 
-    /// Waits for a save in progress, which could bring removed cursors back. No save begins until the guard is dropped.
+    /// Waits until a save in progress has ended, because it could restore removed cursors. No new save begins until the guard is dropped.
     pub(crate) async fn pause(&self) -> MutexGuard<'_, ()> {
         self.saving.lock().await
     }

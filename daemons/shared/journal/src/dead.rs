@@ -1,4 +1,4 @@
-//! Dead letters that an operator sends again or deletes. The [`Sender`] knows how to send a letter.
+//! Retries or deletes dead letters (events that could not be delivered) at the request of an operator. A [`Sender`] does the sending.
 
 use tokio::time::Instant;
 use wk_proto::api::v1 as api;
@@ -120,7 +120,7 @@ pub async fn retry(letters: &dyn Letters, sender: &dyn Sender, request: api::Ret
     failed.map_or(Ok(reply), Err)
 }
 
-/// Removes the letters of an endpoint up to a key, or all existing ones. Returns their number.
+/// Removes the letters of an endpoint up to the key `request.upto`, or all of them if there is no key. Returns the number removed.
 ///
 /// # Errors
 /// Some letters may remain.

@@ -1,6 +1,6 @@
 //! Feed of one group: reads its journal, sends batches to the consumer in commit order, and moves the cursor.
 //!
-//! A message that fails alone blocks only its own channel ([`alone`]).
+//! A message that fails even in a batch of its own blocks only its own channel ([`alone`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ mod alone;
 
 static FAILURES: RateLimited = RateLimited::every(Duration::from_secs(5));
 
-/// Old messages that were skipped, counted together until the consumer takes a message again.
+/// Old messages that were skipped since the consumer last took a message. They share one dead letter.
 struct Passed {
     first: Message,
     after: u64,
@@ -49,9 +49,9 @@ pub(crate) struct Feed {
     resume_at: Option<Instant>,
     /// Time of the first failure since the consumer last took a message.
     failing_since: Option<Instant>,
-    /// Channels whose oldest message failed alone.
+    /// Blocked channels. The oldest message of each failed in a batch of its own.
     held: Vec<Held>,
-    /// Number of rounds in which other messages were tried because one had failed.
+    /// Number of rounds in which other messages were sent to test whether the consumer works.
     rounds: usize,
     passed: Option<Passed>,
     /// Time at which messages were last skipped because a disk was short of space.
@@ -60,7 +60,7 @@ pub(crate) struct Feed {
 }
 
 impl Feed {
-    /// Creates a feed from the index after `after`. It runs until the stop, or up to `upto`.
+    /// Creates a feed that begins after the index `after`. It runs until `stop`, or until it reaches the index `upto`.
     pub(crate) fn new(parts: Arc<Parts>, group: u32, after: u64, upto: Option<u64>, stop: CancellationToken) -> Self {
         let trial = Trial::new(parts.terms.pace.messages);
         Self {
@@ -98,8 +98,8 @@ impl Feed {
         self.queue.messages() == 0 && self.upto.is_some_and(|upto| self.after >= upto)
     }
 
-    /// Reads until a batch is full, the interval after the first message has passed, a held message is due, or the process stops. During a pause it
-    /// reads until the pause ends, so that there are other messages to try.
+    /// Reads the journal until a batch is full, the batch interval has passed, a blocked message is due for a retry, or the process stops.
+    /// During a backoff it reads until the backoff ends, to have other messages with which to test the consumer.
     async fn fill(&mut self) {
         let paused = self.resume_at.take();
         let mut batch_at = None;
@@ -175,12 +175,12 @@ impl Feed {
         let age = Duration::from_millis(u64::try_from(journal.now_ms().saturating_sub(oldest_ms)).unwrap_or(0));
         if age >= BACKLOG_AGE {
             self.relieved_at = Some(Instant::now());
-            let reason = "a disk of the node was short, and these had waited for longest".to_owned();
+            let reason = "a disk was nearly full, so the oldest waiting messages were skipped".to_owned();
             self.pass_over(&Failure { trouble: Trouble::Away, reason, retry_after: None }, age / 10 * 9).await;
         }
     }
 
-    /// Sends the next batch once.
+    /// Makes one attempt to send the next batch.
     async fn hand_over(&mut self) {
         self.relieve().await;
         if let Some(at) = self.due() {

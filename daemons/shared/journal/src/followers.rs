@@ -16,7 +16,7 @@ use crate::journal::Journal;
 use crate::limits::KEPT_EVERY;
 use crate::seek;
 
-/// Consumers of one process. Their cursors are saved together. Clones share them.
+/// All journal consumers of one process. Their cursors are saved together. Clones share the state.
 #[derive(Clone)]
 pub struct Followers {
     pub(crate) journal: Arc<dyn Journal>,
@@ -41,7 +41,7 @@ pub struct Registered {
 }
 
 impl Followers {
-    /// Creates the consumers of `journal`. Cursors are saved until `stop`, and once more when the feeds of a consumer have ended.
+    /// Creates an empty set of consumers. Cursors are saved periodically until `stop`, and once more when the feeds of a consumer have ended.
     #[must_use]
     pub fn new(journal: Arc<dyn Journal>, tasks: &TaskTracker, stop: &CancellationToken) -> Self {
         let cursors = Cursors::default();
@@ -49,8 +49,8 @@ impl Followers {
         Self { journal, cursors }
     }
 
-    /// Registers a consumer for every group. It starts at its saved cursor, or else at the newest entry. From now on the journal keeps entries for
-    /// it.
+    /// Registers a consumer for every group. It starts at its saved cursor, or else at the newest entry.
+    /// From now on the journal keeps the entries that this consumer has not taken.
     ///
     /// # Errors
     /// Cursors could not be loaded or saved. The caller should retry.
@@ -63,8 +63,8 @@ impl Followers {
         Ok(self.registered(name, starts, None))
     }
 
-    /// Registers a consumer that gets the messages stored between `time_ms` and now, as far as the journal still has them, and then ends. The second
-    /// value is the time from which the messages exist. Unit: ms since 1970.
+    /// Registers a consumer for a replay. It gets the messages stored between `time_ms` and now, and then ends.
+    /// Also returns the actual start time, which is later than `time_ms` if the journal no longer has the older messages. Unit: ms since 1970.
     ///
     /// # Errors
     /// [`CallError`]. Then the consumer is not registered.
@@ -88,7 +88,7 @@ impl Followers {
         Ok((self.registered(name, starts, Some(ends)), from_ms))
     }
 
-    /// Returns a consumer of [`Self::register_since`] that a previous run of the process did not finish.
+    /// Returns the replay that was registered by [`Self::register_since`], if a previous run of the process did not finish it.
     ///
     /// # Errors
     /// [`CallError`].
@@ -124,7 +124,7 @@ impl Followers {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while stop.run_until_cancelled(tick.tick()).await.is_some() {
             if let Err(err) = self.cut(name, time).await {
-                tracing::debug!(%err, "the journal is kept for longer");
+                tracing::debug!(%err, "expired journal entries were not released");
             }
         }
     }
@@ -145,7 +145,7 @@ impl Followers {
     }
 }
 
-/// Returns the start index of each group: its cursor, or else its newest index. The second value has new cursors for the groups that had none.
+/// Returns the start index of each group: its cursor, or else its newest index. Also returns new cursors for the groups that had none.
 fn starts(name: &str, loaded: &pb::LoadCursorsReply) -> (Vec<u64>, Vec<pb::Cursor>) {
     let mut fresh = Vec::new();
     let starts = (0_u32..).zip(&loaded.applied).map(|(group, &applied)| match loaded.cursors.iter().find(|c| c.group == group) {
@@ -164,7 +164,7 @@ impl Registered {
         &self.starts
     }
 
-    /// Runs every group until `stop`. Messages that are not taken by then stay in the journal for the next run of the process.
+    /// Runs a feed for each group until `scope.stop`. Messages that are not taken by then stay in the journal for the next run of the process.
     pub fn start(self, consumer: Arc<dyn Consumer>, terms: Terms, scope: &Scope) -> Following {
         Following::start(self, consumer, terms, scope)
     }

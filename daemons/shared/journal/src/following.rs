@@ -1,4 +1,4 @@
-//! A running consumer with its feeds.
+//! A running consumer with its feeds. A *feed* is the task that sends the messages of one group to the consumer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,12 +52,12 @@ pub struct Pace {
     pub interval: Duration,
 }
 
-/// Rules for messages that are not taken.
+/// Rules for giving up on messages that the consumer does not accept.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Patience {
-    /// A single message becomes a dead letter after this many refusals, if other messages are taken. 0: never.
+    /// A single message becomes a dead letter after this many refusals, if the consumer accepts other messages in between. 0: never.
     pub refusals: u32,
-    /// Messages wait this long for a consumer that takes nothing.
+    /// While the consumer accepts nothing, messages older than this are skipped.
     pub keep_for: Duration,
     /// Endpoint under which dead letters are stored.
     pub endpoint: String,
@@ -103,7 +103,7 @@ pub(crate) struct Parts {
     pub(crate) consumer: Arc<dyn Consumer>,
     pub(crate) terms: Terms,
     places: Vec<Mutex<Place>>,
-    /// Number of requests begun, over all lanes, and the newest one of each lane that succeeded.
+    /// Requests are numbered across all lanes. `begun` is the newest number, and `taken` has the newest successful number of each lane.
     begun: AtomicU64,
     taken: [AtomicU64; 256],
 }
@@ -119,7 +119,7 @@ impl Parts {
         Ok(usize::try_from(group).ok().and_then(|group| applied.get(group).copied()).unwrap_or(0))
     }
 
-    /// Sends a batch to the consumer. After a failure, the second value tells which requests of other batches succeeded.
+    /// Sends a batch to the consumer. A failure includes request numbers that show whether other batches have succeeded.
     pub(crate) async fn offer(&self, batch: &Batch<'_>) -> Result<(), (Failure, Requests)> {
         let newest = &self.taken[usize::from(batch.lane())];
         let (number, taken) = (self.begun.fetch_add(1, Ordering::Relaxed) + 1, newest.load(Ordering::Relaxed));
@@ -163,7 +163,7 @@ impl std::fmt::Debug for Following {
 }
 
 impl Following {
-    /// Runs every group until `stop`. Messages that are not taken by then stay in the journal for the next run of the process.
+    /// Runs a feed for each group until `scope.stop`. Messages that are not taken by then stay in the journal for the next run of the process.
     pub(crate) fn start(registered: Registered, consumer: Arc<dyn Consumer>, terms: Terms, scope: &Scope) -> Self {
         let Registered { followers, name, starts, ends } = registered;
         let places = starts.iter().map(|_| Mutex::default()).collect();
@@ -173,7 +173,7 @@ impl Following {
         Self { parts, scope: scope.clone(), running: running.into() }
     }
 
-    /// Returns the time of the oldest message that is known to wait; 0: none waits. Unit: s since 1970.
+    /// Returns the time of the oldest message that was read and not taken yet; 0: there is none. Unit: s since 1970.
     pub fn oldest_s(&self) -> i64 {
         self.parts.places().map(|(_, place)| place.oldest_s).filter(|oldest| *oldest > 0).min().unwrap_or(0)
     }
@@ -256,7 +256,7 @@ fn run(parts: &Arc<Parts>, starts: &[u64], ends: Option<&[u64]>, scope: &Scope) 
         if has_end && !ended.is_cancelled() {
             tracing::info!(consumer = &*parts.name, "everything was sent again");
             if let Err(err) = parts.followers.remove(&parts.name).await {
-                tracing::warn!(consumer = &*parts.name, %err, "cursors of a replay are left: it is ended again after the next start");
+                tracing::warn!(consumer = &*parts.name, %err, "cursors of a finished replay were not removed: retrying at the next start");
             }
         }
     });

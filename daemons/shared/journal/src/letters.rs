@@ -1,4 +1,4 @@
-//! Creates dead letters for messages that are never taken.
+//! Creates dead letters: records of messages that could not be delivered to a consumer.
 
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::dead_letter::What;
@@ -23,7 +23,8 @@ pub(crate) fn refused(patience: &Patience, message: &Message, failure: &Failure,
     pb::DeadLetter { attempts, ..letter(patience, message, failure, What::Message(place), now_ms) }
 }
 
-/// Creates the letter for messages that were too old, beginning with `first`. A longer range with the same first message replaces it.
+/// Creates one letter for a range of messages that were skipped as too old.
+/// Its key comes from `first`, so a later letter for a longer range replaces it.
 pub(crate) fn passed(patience: &Patience, first: &Message, failure: &Failure, range: Range, now_ms: i64) -> pb::DeadLetter {
     let Range { group, after, upto, span } = range;
     let passed = pb::Passed { group, after, upto, messages: span.messages, until_ms: millis(span.last_s) };

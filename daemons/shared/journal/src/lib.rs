@@ -4,8 +4,9 @@
 //! name, and a cursor of its own in each group of channels, so consumers do not wait for each other.
 //!
 //! Parts
-//! - [`consumer`]: the interface of a consumer. [`queue`]: the content of the next batch, and how far the cursor may move. [`trial`]: the size of the
-//!   next batch. [`suspect`]: decides whether a message that fails alone is faulty. The last three do no I/O.
+//! - [`consumer`]: the interface of a consumer.
+//! - [`queue`] builds the next batch and moves the cursor. [`trial`] chooses the batch size. [`suspect`] decides whether a message that fails in a
+//!   batch of its own is faulty. These three do no I/O.
 //! - [`feed`] runs one group: journal → queue → consumer. [`letters`] creates dead letters for messages that are never taken. [`cursors`] saves
 //!   positions.
 //! - [`followers`] registers consumers, [`following`] runs their feeds. [`seek`] finds positions by time and counts messages.

@@ -18,31 +18,31 @@ pub const SAVE_EVERY: Duration = Duration::from_secs(1);
 pub const REFUSED_PAUSE: Duration = Duration::from_millis(200);
 /// A group waits this long for the answer to a retry. After it, the channels that are not blocked continue.
 pub const ANSWER_WAIT: Duration = Duration::from_secs(1);
-/// A message that fails alone for this time, while others are taken, becomes a dead letter, even if the consumer never refused it.
+/// A message that keeps failing for this long while others succeed becomes a dead letter, even if the consumer never explicitly refused it.
 pub const ALONE_FOR: Duration = Duration::from_secs(3_600);
-/// Maximum pause between the retries of such a message. It is long, because the message may crash the consumer each time.
+/// Maximum pause between the retries of a message that fails without a refusal. It is long, because the message may crash the consumer each time.
 pub const ALONE_PAUSE_MAX: Duration = Duration::from_secs(300);
-/// After this many refusals in a row, and without messages in other channels, newer messages of the same channel are tried. They show whether the
-/// consumer takes anything.
+/// If a message is refused this many times in a row and no other channel has messages, newer messages of the same channel are sent to test whether
+/// the consumer works at all.
 pub const REFUSALS_ALONE: u32 = 5;
-/// Maximum number of blocked channels in a group while the others continue. After it, a further failure blocks the whole group.
+/// Maximum number of blocked channels in a group. A further failure blocks the whole group.
 pub const HELD_MAX: usize = 64;
 /// Maximum size of the messages in blocked channels of a group. Above it the whole group stops reading. Unit: bytes.
 pub const HELD_BYTES_MAX: usize = 4 << 20;
-/// First pause while a consumer is away.
+/// First pause while a consumer is unavailable.
 pub const RETRY_MIN: Duration = Duration::from_secs(1);
-/// Maximum pause while a consumer is away, unless the consumer asks for a longer one. The pause doubles up to this value.
+/// Maximum pause while a consumer is unavailable, unless the consumer asks for a longer one. The pause doubles up to this value.
 pub const RETRY_MAX: Duration = Duration::from_secs(30);
 /// Longest pause that a consumer may ask for.
 pub const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
-/// If a consumer needs at least this long for a batch, the next batch is not larger.
+/// The batch size does not grow after a batch that took the consumer this long or longer.
 pub const SLOW: Duration = Duration::from_secs(15);
-/// A batch in flight at the stop gets this much time. After it the batch is abandoned, and the next run of the process sends it again.
+/// Time that a batch in flight gets at shutdown. Then the batch is abandoned, and the next run of the process sends it again.
 pub const STOP_GRACE: Duration = Duration::from_secs(2);
 /// Number of messages of other channels that are tried when one message fails and nothing else was taken meanwhile.
 pub const OTHERS_MAX: usize = 2;
-/// Old messages are skipped only after the consumer has taken nothing for `keep_for` divided by this number. So a consumer that returns together with
-/// this node still gets all messages.
+/// Old messages are skipped only after the consumer has failed for `keep_for` divided by this number.
+/// This gives a consumer time to start after an outage of both the consumer and this node.
 pub const PASS_OVER_PART: u32 = 1_000;
 /// Interval at which the oldest tenth of the waiting messages is skipped while a disk is short of space.
 pub const RELIEVE_EVERY: Duration = Duration::from_secs(60);
@@ -54,7 +54,7 @@ pub const COUNT_TIME: Duration = Duration::from_secs(1);
 pub const KEPT_EVERY: Duration = Duration::from_secs(60);
 
 const _: () = assert!(REFUSED_PAUSE.as_millis() < RETRY_MIN.as_millis() && RETRY_MIN.as_millis() < RETRY_MAX.as_millis(), "pauses grow");
-/// Maximum number of dead letters that one call of an operator sends again, or removes at a time.
+/// Page size when an operator retries or removes dead letters.
 pub const DEAD_PAGE: u32 = 200;
-/// A call that sends dead letters again starts no further one after this time.
+/// Time limit of one call that retries dead letters. After it, no further letter is sent.
 pub const DEAD_RETRY_TIME: Duration = Duration::from_secs(2);

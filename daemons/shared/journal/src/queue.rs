@@ -1,6 +1,6 @@
 //! Queue between the journal and a consumer, for one group. It does no I/O.
 //!
-//! A channel can be held: its messages keep their places while other channels continue. The cursor cannot move past a held message.
+//! A channel can be *held* (blocked): its messages stay in the queue while other channels continue. The cursor cannot move past a held message.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -13,7 +13,7 @@ use crate::consumer::Message;
 struct Item {
     /// Index of the entry.
     index: u64,
-    /// The last item with this index. When it is done, the cursor may move to the index.
+    /// True for the last item with this index. When it is done, the cursor may move to the index.
     last: bool,
     /// `None`: there is nothing to send.
     message: Option<Message>,
@@ -26,7 +26,7 @@ struct Item {
 pub struct Batch<'a> {
     /// At least one message. They are in commit order, and all of one lane.
     pub messages: Vec<&'a Message>,
-    /// Send the batch over a separate connection, because its only message has failed before, even without others.
+    /// True: send the batch over a separate connection, because its only message has already failed in a batch of its own.
     pub apart: bool,
     /// Number of queue items that the batch covers, including held ones between its messages.
     items: usize,
@@ -38,7 +38,7 @@ impl<'a> Batch<'a> {
         Self { messages: messages.iter().collect(), apart: false, items: messages.len() }
     }
 
-    /// Creates a batch with one message that has failed before, even without others.
+    /// Creates the batch to retry a message that has already failed in a batch of its own.
     pub(crate) fn apart(message: &'a Message) -> Self {
         Self { messages: vec![message], apart: true, items: 1 }
     }
@@ -165,8 +165,8 @@ impl Queue {
         self.items.iter().position(|item| item.message.as_ref().is_some_and(|message| *message.channel == *channel))
     }
 
-    /// Returns positions of messages to try when another one fails: the oldest messages of their channels, at most `most`. Each `round` selects other
-    /// ones.
+    /// Returns the positions of up to `most` messages with which to test the consumer after a failure.
+    /// Each is the oldest of a channel that is not held. Each `round` selects different channels.
     pub(crate) fn others(&self, lane: u8, most: usize, round: usize) -> Vec<usize> {
         let (mut seen, mut firsts) = (HashSet::new(), Vec::new());
         for (at, item) in self.items.iter().enumerate().filter(|(_, item)| !item.held) {
@@ -179,8 +179,8 @@ impl Queue {
         firsts.iter().cycle().skip(skipped).take(most.min(firsts.len())).copied().collect()
     }
 
-    /// Returns positions of messages to try, regardless of older messages in their channels: the next two and the newest one, without `but`. Each
-    /// `round` selects the following two. If many messages are refused, the newest one may still be taken.
+    /// Like [`Self::others`], but ignores the order within channels and skips the position `but`.
+    /// Returns two messages, which advance with each `round`, and the newest one, which may be accepted even if many older ones are refused.
     pub(crate) fn any(&self, lane: u8, but: Option<usize>, round: usize) -> Vec<usize> {
         let is_meant = |(at, item): (usize, &Item)| (Some(at) != but && item.message.as_ref()?.lane == lane).then_some(at);
         let all: Vec<usize> = self.items.iter().enumerate().filter_map(is_meant).collect();

@@ -28,14 +28,14 @@ struct Running {
 }
 
 impl Replay {
-    /// Creates the value. `unfinished` is a replay that a previous run of the process did not finish, and that is running again.
+    /// Creates the replay state of a consumer. `unfinished` is a replay from a previous run of the process that has been resumed.
     pub fn new(followers: Followers, consumer: &str, unfinished: Option<Following>) -> Self {
         let running = unfinished.map(|following| Running { from_ms: 0, following });
         Self { followers, name: cursors(consumer), running: Mutex::new(running) }
     }
 
-    /// Begins a replay of the messages since `from_ms`, as far as they still exist. `start` runs the feeds. It gets the actual start time, which is
-    /// also returned. Unit: ms since 1970.
+    /// Begins a replay of the messages since `from_ms`. Returns the actual start time, which is later if the older messages no longer exist.
+    /// `start` is called with that time and must start the feeds. Unit: ms since 1970.
     ///
     /// # Errors
     /// The journal could not be read, or the previous replay could not be ended.

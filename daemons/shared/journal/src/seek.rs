@@ -16,7 +16,7 @@ pub(crate) fn bare(group: u32, after: u64, limit: u32) -> pb::JournalRequest {
     pb::JournalRequest { group, after, limit, bare: true, ..pb::JournalRequest::default() }
 }
 
-/// Returns the newest index between `after` and `upto` whose messages are older than `time_ms`, or `after` when there is none.
+/// Returns the newest index between `after` and `upto` whose messages are older than `time_ms`, or `after` when there is none. Uses binary search.
 ///
 /// # Errors
 /// [`CallError`].
@@ -32,8 +32,8 @@ pub(crate) async fn older_than(journal: &dyn Journal, group: u32, after: u64, up
     Ok(low)
 }
 
-/// Returns the first entry after `after`, up to `upto`, whose messages still exist, with their time. A cluster daemon of an earlier release sends no
-/// time. Then the result is `None`, and nothing counts as old.
+/// Returns index and time of the first entry in `(after, upto]` whose messages still exist.
+/// A cluster daemon of an earlier release sends no times; then the result is `None`, and nothing counts as old.
 async fn stored(journal: &dyn Journal, group: u32, mut after: u64, upto: u64) -> Result<Option<(u64, i64)>, CallError> {
     let mut limit = NEAR_ENTRIES;
     while after < upto {

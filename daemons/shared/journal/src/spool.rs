@@ -1,8 +1,8 @@
-//! Spool: notices that a backend has not taken yet, stored as rows of the cluster. The api writes them, and workers do so while the api is not
-//! available.
+//! Spool: a durable queue of notices that a backend has not accepted yet, stored as rows in the cluster. The api daemon writes the rows.
+//! Workers write them while the api daemon is unavailable.
 //!
-//! A **line** has the notices of one event of one node for one endpoint: `default/msg.offline/1001`. Its rows keep the order in which they were
-//! written. A row's value in format version 1 has the version, then the kind and the body of each item. Golden vector: `testdata/spool/v1`.
+//! A **line** is the queue for one endpoint, event and node: `default/msg.offline/1001`. Its rows keep the order in which they were written.
+//! Format 1 of a row's value: the version, then the kind and the body of each item. Golden vector: `testdata/spool/v1`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -134,7 +134,7 @@ impl Spool {
         Self { cluster, line, writer, written: AtomicU64::new(0), newest_ms: Mutex::default() }
     }
 
-    /// Makes the next rows follow a row of this time, which another process has written.
+    /// Ensures that new rows sort after a row that another process wrote at `time_ms`.
     pub fn is_behind(&self, time_ms: u64) {
         let mut newest = self.newest_ms.lock();
         *newest = (*newest).max(time_ms.saturating_add(1));

@@ -1,8 +1,8 @@
-//! Decides whether a message or its consumer is the reason why the message is not taken. No I/O.
+//! Decides whether a failed delivery is the fault of the message or of the consumer. No I/O.
 //!
-//! A message is faulty when the consumer refused it several times, while it was sent alone, and took other messages between the refusals. Broken
-//! connections, missing answers, and failures while nothing is taken do not count. There is one exception, so that a message that crashes its
-//! consumer does not block its channel forever: a message is also faulty when it has failed alone for an hour while others were taken.
+//! A message is faulty when the consumer refused it several times in a batch of its own ("alone"), and accepted other messages in between. Broken
+//! connections, timeouts, and failures during an outage do not count as refusals. A message is also faulty when it has failed alone for an hour while
+//! others were accepted. Otherwise a message that crashes its consumer would block its channel forever.
 //!
 //! Each attempt consists of two tries in a row. If one of the servers behind a load balancer is broken, the second try reaches another one.
 
@@ -14,7 +14,7 @@ use crate::consumer::{Failure, Trouble};
 use crate::limits::{ALONE_FOR, ALONE_PAUSE_MAX, REFUSALS_ALONE, REFUSED_PAUSE, RETRY_MAX, RETRY_MIN};
 use crate::trial::asked;
 
-/// A try within this time after a failure belongs to the same moment.
+/// Time after a failure within which the consumer is assumed to be in the same state.
 const AT_ONCE: Duration = Duration::from_secs(1);
 
 /// Numbers of requests to a consumer. Requests are numbered from 1, in the order in which they begin.
@@ -22,7 +22,7 @@ const AT_ONCE: Duration = Duration::from_secs(1);
 pub struct Requests {
     /// Newest request that has begun.
     pub begun: u64,
-    /// Newest successful request at the time when this one began.
+    /// Newest request that had succeeded when the failed request began.
     pub taken: u64,
 }
 
@@ -54,7 +54,7 @@ pub struct Suspect {
     refused: u32,
     /// Number of attempts in a row between which no other message was taken.
     quiet: u32,
-    /// Number of attempts since the last time when the consumer took nothing at all.
+    /// Number of attempts since the last outage of the consumer. It determines the backoff.
     steps: u32,
     /// True when other messages were taken between two attempts.
     judged: bool,
@@ -89,20 +89,20 @@ impl Suspect {
         self.tries
     }
 
-    /// Newest request that had begun when the message last failed. If no newer request succeeds, the consumer may take nothing at all.
+    /// Number of the newest request that had begun when the message last failed. If no later request succeeds, the consumer may be down.
     pub fn since(&self) -> u64 {
         self.since
     }
 
-    /// The consumer takes nothing, and nothing is sent before `until`. This time does not count against the message.
+    /// Records that the consumer is down and nothing is sent before `until`. This time does not count against the message.
     pub fn waits(&mut self, until: Instant) {
         self.first = None;
         self.ended = until;
         self.steps = 0;
     }
 
-    /// True when newer messages of the same channel should be tried, because nothing else shows whether the consumer takes messages. Only right after
-    /// a failure: later the consumer may take this message, too.
+    /// True when newer messages of the same channel should be sent to test the consumer.
+    /// This holds only right after a failure, because the consumer may recover later and then accept this message too.
     pub fn needs_others(&self, now: Instant) -> bool {
         let is_refused = self.is_refused && self.refused >= self.refusals_max.min(REFUSALS_ALONE);
         let is_now = self.ended <= now && now - self.ended < AT_ONCE;
@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn only_refusals_between_others_make_a_message_dead() {
         let hour = |found: Option<usize>| found.is_some_and(|tries| (20..80).contains(&tries));
-        // Nothing before the first failure shows that others are taken.
+        // The first attempt does not count, because it is not yet known whether other messages are accepted.
         assert_eq!(judge(5, pairs(Refused, true)), Some(12));
         assert_eq!(judge(1, pairs(TooLarge, true)), Some(4));
         assert_eq!(judge(5, pairs(Refused, false)), None, "it refuses everything");

@@ -1,4 +1,4 @@
-//! Feeds with a journal in memory and a consumer that fails, hangs and recovers. The tests use paused time.
+//! Tests feeds with an in-memory journal and a consumer that fails, hangs and recovers. The tests use paused time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const NAME: &str = "reader";
 const BEGIN_S: i64 = 1_700_000_000;
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// A journal in memory. Its clock begins at this second and follows the clock of the test.
+/// An in-memory journal. Its clock begins at [`BEGIN_S`] and follows the clock of the test.
 struct Memory {
     began: Instant,
     dead: Mutex<Vec<pb::DeadLetter>>,
@@ -35,7 +35,7 @@ struct Memory {
     /// Unit: ms.
     save_takes: AtomicU64,
     disk_short: AtomicBool,
-    /// Stores no dead letters, as after an upgrade.
+    /// True: storing a dead letter fails, as it can right after an upgrade.
     refuses_dead: AtomicBool,
     reads: AtomicUsize,
 }

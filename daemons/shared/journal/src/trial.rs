@@ -1,6 +1,6 @@
 //! Chooses the size of the next batch and the pause before it. No I/O.
 //!
-//! A failed batch is divided until the faulty message is alone. [`crate::suspect`] then judges that message.
+//! A failed batch is halved repeatedly until it has only one message. [`crate::suspect`] then decides whether that message is faulty.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ pub struct Trial {
     most: usize,
     /// Largest batch that the consumer currently accepts.
     fits: usize,
-    /// The first messages of the queue that failed together, so that one of them may be faulty; 0: none are known.
+    /// Number of messages at the front of the queue that failed together, so that one of them may be faulty; 0: none.
     suspects: usize,
     pause: Option<Duration>,
 }
@@ -44,19 +44,19 @@ impl Trial {
     /// Records that the first `messages` messages were taken, and how long that took.
     pub fn done(&mut self, messages: usize, took: Duration) {
         if took < SLOW {
-            // Grow slowly: each batch above the limit of the consumer fails.
+            // Grow slowly, because every batch above the consumer's limit costs a failed request.
             self.fits = (self.fits + self.fits.div_ceil(8)).min(self.most);
         }
         self.gone(messages);
         self.answers();
     }
 
-    /// The consumer takes messages, so its next pause is short again.
+    /// Resets the backoff, because the consumer accepts messages again.
     pub fn answers(&mut self) {
         self.pause = None;
     }
 
-    /// The first `messages` messages will not be sent now. The pause stays as it is.
+    /// Records that the first `messages` messages were removed or blocked. The backoff is not changed.
     pub fn gone(&mut self, messages: usize) {
         self.suspects = self.suspects.saturating_sub(messages);
     }
@@ -77,7 +77,7 @@ impl Trial {
         }
     }
 
-    /// The consumer takes nothing. Returns a pause twice as long as the last one, and at least as long as the consumer asked for.
+    /// Doubles the backoff and returns the next pause. The pause is at least as long as the consumer asked for.
     pub fn longer(&mut self, failure: &Failure) -> Duration {
         let pause = self.pause.map_or(RETRY_MIN, |last| (last * 2).min(RETRY_MAX));
         self.pause = Some(pause);
@@ -98,7 +98,7 @@ mod tests {
         Failure { trouble, reason: String::new(), retry_after: None }
     }
 
-    /// Requests until the bad one of `count` messages is alone, and the messages before it.
+    /// Searches for the bad message among `count`. Returns the number of requests needed, and the position that was found.
     fn search(count: usize, bad: usize, trouble: Trouble) -> (usize, usize) {
         let mut trial = Trial::new(count);
         let mut first = 0;

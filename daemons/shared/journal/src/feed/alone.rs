@@ -1,5 +1,5 @@
-//! Messages that failed alone. Each one blocks its channel and is retried until the consumer takes it, or until it counts as faulty
-//! ([`crate::suspect`]).
+//! Handles messages that *fail alone*, that is, in a batch of their own. Such a message blocks ("holds") its channel.
+//! It is retried until the consumer takes it, or until it counts as faulty ([`crate::suspect`]).
 
 use std::sync::Arc;
 
@@ -24,9 +24,10 @@ pub(super) struct Held {
     /// Lane of the message.
     lane: u8,
     suspect: Suspect,
-    /// Time of the next retry, or of the next look at a slow one.
+    /// Time of the next retry, or of the next check whether a slow retry has finished.
     pub(super) resume_at: Instant,
-    /// A retry without an answer for [`ANSWER_WAIT`]. It is aborted with the feed. Then the next run of the process sends the message again.
+    /// A retry that has had no answer for [`ANSWER_WAIT`].
+    /// It is aborted when the feed ends; the next run of the process then sends the message again.
     slow: JoinSet<Retried>,
     /// A faulty message whose dead letter could not be stored, and the reason.
     faulty: Option<(Message, Failure)>,
@@ -58,7 +59,8 @@ impl Feed {
         self.held.iter().position(|held| held.resume_at <= now)
     }
 
-    /// Handles the failure of a single message. It blocks its channel, unless there is no sign that the consumer takes other messages.
+    /// Handles the failure of a single message. Usually only its channel is blocked.
+    /// The whole group waits if too many channels are blocked, or if the consumer has taken nothing since the previous such failure.
     pub(super) async fn failed_alone(&mut self, failure: &Failure, requests: Requests) {
         let Some((channel, lane)) = self.queue.first_free().map(|message| (Arc::clone(&message.channel), message.lane)) else { return };
         let last = self.held.iter().filter(|held| held.lane == lane).map(|held| held.suspect.since()).max();
@@ -121,7 +123,7 @@ impl Feed {
         }
     }
 
-    /// Tries other messages than the one that failed. True: there are some in channels that are not held, and the consumer took none.
+    /// Tests the consumer with other messages. Returns true if unblocked channels had messages and the consumer took none of them.
     async fn takes_nothing(&mut self, at: usize) -> bool {
         let Some(held) = self.held.get(at) else { return false };
         let (lane, round) = (held.lane, self.rounds);
@@ -130,7 +132,7 @@ impl Feed {
         if self.is_any_taken(others).await {
             return false;
         }
-        // Only in this case may a channel get newer messages before an older one.
+        // As a last resort, try newer messages of blocked channels. This is the only case in which a channel's messages can arrive out of order.
         let behind = self.held.get(at).filter(|held| held.suspect.needs_others(Instant::now()));
         let behind = behind.map_or_else(Vec::new, |held| self.queue.any(lane, self.queue.first_of(&held.channel), round));
         let has_tried = has_others || !behind.is_empty();
@@ -161,7 +163,7 @@ impl Feed {
         false
     }
 
-    /// The consumer takes nothing, so the whole group waits. It continues with the failed messages.
+    /// Pauses the whole group, because the consumer takes nothing. After the pause, the failed messages are retried first.
     fn all_wait(&mut self, failure: &Failure) {
         let resume_at = Instant::now() + self.trial.longer(failure);
         self.resume_at = Some(resume_at);

@@ -1,4 +1,4 @@
-//! Backlogs, dead letters and replays.
+//! Tests backlogs, dead letters and replays.
 
 use super::*;
 
@@ -17,7 +17,7 @@ async fn a_message_that_is_refused_alone_is_a_dead_letter_and_the_others_arrive(
     run.journal.saved(0, 1).await;
     assert_eq!((run.dead(), run.sink.ids()), (vec![7], (1..=50).filter(|id| *id != 7).collect()));
     let letter = run.journal.dead.lock()[0].clone();
-    // Three pairs of tries until others are asked, and three pairs with another message taken before each.
+    // 12 tries: three pairs before other messages are tried, then three pairs that each follow an accepted message.
     assert_eq!((letter.attempts, letter.reason.as_str(), letter.key.unwrap().endpoint.as_str()), (12, "no", "e"));
     assert!(matches!(letter.what, Some(pb::dead_letter::What::Message(place)) if place.seq == 1));
     run.end().await;
@@ -63,7 +63,7 @@ async fn a_faulty_message_is_not_sent_again_while_its_dead_letter_is_not_stored(
     run.end().await;
 }
 
-/// No other channel has messages, so the messages behind the refused ones show that the consumer takes others.
+/// No other channel has messages, so newer messages of the same channel are used to test the consumer.
 #[tokio::test(start_paused = true)]
 async fn refused_messages_at_the_front_do_not_hold_their_channel() {
     let journal = Memory::new(1);
@@ -72,7 +72,7 @@ async fn refused_messages_at_the_front_do_not_hold_their_channel() {
     run.journal.append(0, 1, 2, &[1, 2, 3, 4, 5]);
     run.journal.append(0, 2, 2, &[6]);
     run.until(|run| run.sink.ids().len() == 2).await;
-    // Each of them waits until three others are taken between its refusals.
+    // Each refused message becomes a dead letter only after three more refusals, with other messages accepted in between.
     for id in 7..=20 {
         run.journal.append(0, u64::from(id), 2, &[id]);
         tokio::time::sleep(Duration::from_secs(60)).await;
@@ -126,7 +126,7 @@ async fn what_waited_for_too_long_is_passed_over_as_one_letter() {
     run.end().await;
 }
 
-/// The node was off, too: its consumer is there when the node returns.
+/// The node was down for longer than `keep_for`. The consumer is available soon after the node starts, so nothing is skipped.
 #[tokio::test(start_paused = true)]
 async fn old_messages_arrive_when_their_consumer_is_there() {
     let journal = Memory::new(1);
@@ -227,7 +227,7 @@ async fn a_consumer_that_is_away_for_good_is_asked_now_and_then() {
     run.until(|run| !run.sink.ids().is_empty()).await;
 }
 
-/// A consumer is a week behind, and its messages were kept for a day.
+/// Most messages after the consumer's cursor have been deleted, as when it is a week behind and retention is one day.
 #[tokio::test(start_paused = true)]
 async fn a_time_is_found_behind_many_deleted_messages() {
     let journal = Memory::new(1);

@@ -1,4 +1,4 @@
-//! Consumers that fail in every way but never refuse a message for its content. They must get every message, in order.
+//! Tests consumers that fail in many ways but never refuse a message because of its content. They must get every message, in order.
 
 use super::*;
 

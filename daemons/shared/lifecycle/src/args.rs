@@ -8,13 +8,13 @@ use clap::Parser;
 
 use crate::exit::Exit;
 
-/// Options of a daemon. Under the supervisor none is needed: the environment and the passed descriptors say everything.
+/// Options of a daemon. None is needed under the supervisor, which passes all settings in the environment and in descriptors.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct Args {
     /// Configuration file (without a supervisor).
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Go on with defaults when the file does not exist.
+    /// Use the defaults if the configuration file does not exist.
     #[arg(short = 'i', long)]
     pub ignore_missing_config: bool,
     /// Data folder; overrides dataDir.
@@ -29,13 +29,13 @@ pub struct Args {
     /// Validate the configuration and exit.
     #[arg(long)]
     pub check_config: bool,
-    /// Called by systemd after the end of this instance (`ExecStopPost=`): tells its next life whether it was killed from outside.
+    /// For systemd's `ExecStopPost=`: record for the next run whether this instance was killed from outside.
     #[arg(long, hide = true)]
     pub ended: bool,
 }
 
-/// Parses the command line of this process and calls `main` with it. A wrong command line ends with [`Exit::Usage`], after which the daemon is not
-/// restarted. The exit code of clap would count as a crash.
+/// Parses the command line of this process and calls `main` with it.
+/// A wrong command line exits with [`Exit::Usage`], so that the daemon is not restarted. Clap's own exit code would be treated as a crash.
 pub fn with_cli<C: Parser>(main: impl FnOnce(C) -> ExitCode) -> ExitCode {
     match parsed(std::env::args_os()) {
         Ok(cli) => main(cli),

@@ -6,7 +6,8 @@ use wk_tls::{Certificates, Files, Notice};
 use crate::context::Context;
 
 impl Context {
-    /// Returns the configured certificate. It is reloaded when its files change, until the drain begins. The health name `component` shows its state.
+    /// Returns the configured certificate. It is reloaded when its files change, until the drain begins.
+    /// Its state is reported as the health of `component`.
     #[must_use]
     pub fn certificates(&self, component: &'static str) -> Certificates {
         let (certificate, key) = self.config().tls_files();

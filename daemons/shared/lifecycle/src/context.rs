@@ -39,7 +39,7 @@ pub use life::Phase;
 /// Numbers of items in flight: `wk.lifecycle.v1.InFlightReply`.
 pub type InFlight = InFlightReply;
 
-/// Mechanism that a daemon uses, where several are possible.
+/// Mechanism that a daemon has chosen among several, for example for socket I/O.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Means {
     /// Name of the mechanism, such as `io_uring`.
@@ -63,7 +63,7 @@ impl fmt::Debug for Context {
 type InFlightSource = Box<dyn Fn() -> InFlight + Send + Sync>;
 
 pub(crate) struct Inner {
-    /// Only its descriptors change: they are taken out.
+    /// Only the descriptors in it change, as their owners take them.
     launch: Mutex<Launch>,
     instance: InstanceName,
     identity: String,
@@ -84,7 +84,7 @@ pub(crate) struct Inner {
     means: OnceLock<Means>,
     /// Set when a worker is asked to stop. It continues to work until other workers have taken over its buckets.
     pub(crate) leaving: CancellationToken,
-    /// True while the host of the node table is connected.
+    /// True while this process is connected to the cluster daemon that hosts the node table. Only used without a supervisor.
     pub(crate) hosted: AtomicBool,
     shutdown: CancellationToken,
     /// Start of the drain.
@@ -101,9 +101,9 @@ pub(crate) struct Inner {
     table: OnceLock<TableWatch>,
     /// Term in which this daemon began to work: [`Home::time_of`].
     time: OnceLock<u64>,
-    /// Last content of the note about the home node.
+    /// Most recently read content of the note that names the home node ([`Home`]).
     noted: Mutex<Option<Home>>,
-    /// Handover to another program in this process, and the way back.
+    /// State for a handover to another program in this process, and for its rollback.
     pub(crate) passage: Arc<Passage>,
     /// Number and result of the last handover.
     pub(crate) exchanged: Mutex<(u64, String)>,
@@ -112,8 +112,8 @@ pub(crate) struct Inner {
 }
 
 impl Context {
-    /// Creates a context for a launch. [`crate::run()`] does that; tests of a service function can do it, too. `components` are the health names of
-    /// the daemon. `log` is the log filter that `SetLogFilter` changes.
+    /// Creates a context for a launch. Called by [`crate::run()`] and by tests of service functions.
+    /// `components` are the daemon's health check names. `log` is the log filter that `SetLogFilter` changes.
     pub fn new(launch: Launch, components: &[&str], log: Option<LogHandle>) -> Self {
         let notifier = Notifier::new(&wk_config::Env::process(), launch.supervised);
         Self {
@@ -214,7 +214,7 @@ impl Context {
         self.inner.launch.lock().fds.take(name)
     }
 
-    /// Copies an inherited listener, which stays in place for its owner. `None`: it does not exist or was taken.
+    /// Duplicates an inherited listener without taking it. `None`: it does not exist or was taken.
     ///
     /// # Errors
     /// The process has too many open descriptors.
@@ -352,8 +352,8 @@ impl Context {
         ActivateReply { means: by, means_why: why, exchange, exchange_text, hands_over, lasting }
     }
 
-    /// Sets a liveness check for a daemon whose work is done by its own threads. The future from `source` completes when all threads have answered,
-    /// and never while one hangs. `wk.live` and the keep-alives to systemd wait for it. Only the first call has an effect.
+    /// Sets a liveness check for a daemon that works on its own threads. The future from `source` must complete only when all threads have answered.
+    /// `wk.live` and the keep-alives to systemd wait for it. Only the first call has an effect.
     pub fn set_live_source<F: Future<Output = ()> + Send + 'static>(&self, source: impl Fn() -> F + Send + Sync + 'static) {
         self.inner.board.set_live_source(Box::new(move || Box::pin(source())));
     }

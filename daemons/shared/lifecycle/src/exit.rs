@@ -5,7 +5,7 @@ use std::fmt;
 
 pub use wk_types::Exit;
 
-/// Error that ends a daemon, with the exit code. Operator `?` converts any error, with [`Exit::Failed`].
+/// Error that ends a daemon, with its exit code. The `?` operator converts any error into one with [`Exit::Failed`].
 pub struct Failure {
     /// Exit code.
     pub exit: Exit,

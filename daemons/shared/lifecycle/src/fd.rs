@@ -88,8 +88,8 @@ impl NamedFds {
         for (fd, name) in numbers() {
             set_cloexec(fd).map_err(|source| FdError::NotOpen { fd, name: name.clone(), source })?;
         }
-        // SAFETY: `set_cloexec` has just shown that the number is open; the contract of the launch gives it to us, and `TAKEN` makes sure that
-        // no second owner is made.
+        // SAFETY: `set_cloexec` has just shown that the descriptor is open.
+        // The launch contract gives this process its ownership, and `TAKEN` prevents a second owner.
         let fds = numbers().map(|(fd, name)| (name.clone(), unsafe { OwnedFd::from_raw_fd(fd) })).collect();
         Ok((Self { fds }, OtherFds(())))
     }
@@ -114,7 +114,7 @@ impl NamedFds {
         self.fds.values().try_for_each(|fd| Ok(rustix::io::fcntl_setfd(fd, flags)?))
     }
 
-    /// Replaces the file behind this descriptor. The number stays.
+    /// Makes the named descriptor refer to the file of `by`. Its number does not change.
     pub(crate) fn replace(&mut self, name: &str, by: &OwnedFd) -> io::Result<()> {
         let fd = self.fds.get_mut(name).ok_or_else(|| io::Error::other(format!("there is no descriptor {name}")))?;
         Ok(rustix::io::dup2(by, fd)?)
@@ -141,8 +141,8 @@ impl NamedFds {
     }
 }
 
-/// Inherited descriptors that the launch does not name. They have no close-on-exec flag, because they had to survive the exec of this program. All
-/// other descriptors have the flag. So these are found without a list, which would take longer to create with more clients.
+/// Inherited descriptors that have no name in the launch contract. They are recognised by their missing close-on-exec flag, which all other
+/// descriptors have. This avoids passing a list, whose cost would grow with the number of clients.
 #[derive(Debug)]
 pub struct OtherFds(());
 
@@ -161,7 +161,7 @@ impl OtherFds {
         Some(unsafe { OwnedFd::from_raw_fd(number) })
     }
 
-    /// Closes them, as far as possible: without /proc they stay open.
+    /// Closes all remaining inherited descriptors. If /proc is not mounted, they stay open.
     pub fn close(mut self) {
         let Ok(dir) = fs::read_dir("/proc/self/fd") else { return };
         let open: Vec<RawFd> = dir.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect();
@@ -169,7 +169,7 @@ impl OtherFds {
     }
 }
 
-/// Creates a text in memory that can no longer be changed.
+/// Creates a sealed (read-only) memfd with this text.
 pub(crate) fn sealed(text: &str) -> io::Result<OwnedFd> {
     let mut file = File::from(rustix::fs::memfd_create("wk-config", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
     file.write_all(text.as_bytes())?;
@@ -211,14 +211,14 @@ fn parse(count: &str, names: &str) -> Result<Vec<String>, FdError> {
 }
 
 fn set_cloexec(fd: RawFd) -> nix::Result<()> {
-    // SAFETY: the borrow lives for one call that fails on a number that is not open.
+    // SAFETY: the borrow lasts for one `fcntl` call, which only returns an error if the descriptor is not open.
     let borrowed = unsafe { std::os::fd::BorrowedFd::borrow_raw(fd) };
     fcntl(borrowed, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC)).map(drop)
 }
 
 /// Returns the flags of a descriptor. `None`: it is not open.
 fn flags(fd: RawFd) -> Option<FdFlag> {
-    // SAFETY: the borrow lives for one call that fails on a number that is not open.
+    // SAFETY: the borrow lasts for one `fcntl` call, which only returns an error if the descriptor is not open.
     let borrowed = unsafe { std::os::fd::BorrowedFd::borrow_raw(fd) };
     fcntl(borrowed, FcntlArg::F_GETFD).ok().map(FdFlag::from_bits_truncate)
 }

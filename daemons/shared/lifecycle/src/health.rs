@@ -1,4 +1,4 @@
-//! gRPC health service with a fixed set of names, which exist before the first request.
+//! gRPC health service. Its set of service names is fixed before the first request.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,9 +17,9 @@ use wk_proto::lifecycle::v1 as pb;
 
 /// The process can receive work.
 pub(crate) const READY: &str = "wk.ready";
-/// Liveness. The executor that does the work answers it.
+/// Liveness. The check is answered by the executor that does the daemon's work, so it fails when that executor hangs.
 pub(crate) const LIVE: &str = "wk.live";
-/// Serving while items are in flight during a drain.
+/// Reports `SERVING` while items are still in flight during a drain.
 pub(crate) const DRAIN: &str = "wk.drain";
 /// State of the whole server, for external tools; the same as [`READY`].
 const WHOLE: &str = "";
@@ -56,7 +56,7 @@ impl Board {
         drop(self.live.set(source));
     }
 
-    /// Completes when the daemon is alive. Without threads of its own that is at once. It never completes while one of its threads hangs.
+    /// Completes when all threads of the daemon have answered, so never while one hangs. Without a live source it completes at once.
     pub(crate) async fn alive(&self) {
         if let Some(source) = self.live.get() {
             source().await;

@@ -1,4 +1,4 @@
-//! Requests of the supervisor that the daemon handles before the call is answered.
+//! Hooks for requests of the supervisor, such as `Activate`. A request is answered only after all its hooks are done.
 
 use std::sync::Arc;
 

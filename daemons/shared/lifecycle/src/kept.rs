@@ -1,4 +1,4 @@
-//! Replicated files of a daemon, which the next home node needs: operators, the log of their actions, and settings of plugins.
+//! Replicates the files that a daemon needs when another node becomes the home node: operator accounts, their audit log, and plugin settings.
 //!
 //! The home node sends them ([`told`]), and every other node keeps a copy ([`taken`]). A change is copied within a second. If the home node dies, its
 //! last changes may be lost.
@@ -33,11 +33,12 @@ pub struct Kept {
     pub folder: PathBuf,
     /// Id of this node.
     pub node: u16,
-    /// Names of the files that only grow, until they are replaced. Only their new part is copied.
+    /// Names of append-only files. Only the appended part is copied, unless the file was replaced.
     pub growing: &'static [&'static str],
-    /// Name of the file that changes all the time. It is copied only every few minutes, so its last minutes are lost with the node.
+    /// Name of the file with chart data, which changes all the time.
+    /// It is copied only every few minutes, so recent data is lost if the home node dies.
     pub charts: &'static str,
-    /// True: a copy also deletes files that exist only on this node. False: it deletes only files that came from another node.
+    /// True: local files that the home node does not have are deleted. False: only files that were copied from another node are ever deleted.
     pub exactly: bool,
 }
 
@@ -82,10 +83,10 @@ fn state(node: u16, metadata: &Metadata) -> FileState {
 
 /// Runs file operations on a separate thread, so that they block no request.
 fn on_thread(work: impl Future<Output = ()> + Send + 'static) -> io::Result<()> {
-    // The runtime is created on that thread. If the thread cannot be started, a runtime could not be dropped here.
+    // Create the runtime on the new thread. Otherwise a failed spawn would drop it here, which panics in async code.
     let run = move || match Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime.block_on(work),
-        Err(err) => tracing::warn!(%err, "files of daemons do not get to other nodes for want of a runtime"),
+        Err(err) => tracing::warn!(%err, "files are not replicated: cannot create a runtime"),
     };
     thread::Builder::new().name("files".into()).spawn(run).map(drop)
 }

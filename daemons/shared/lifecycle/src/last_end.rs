@@ -1,7 +1,7 @@
-//! How the previous run of this instance ended. If it was killed from outside, its current work was not the cause.
+//! Records how the previous run of this instance ended. If it was killed from outside, the item that it was handling is not to blame.
 //!
-//! The supervisor passes this in `WK_LAST_END=killed`. With systemd, only a program that runs after the end (`ExecStopPost=`) can know it. So systemd
-//! starts the daemon's program once more with `--ended`. It leaves a note in the runtime folder, which the next run reads and removes.
+//! The supervisor passes this in `WK_LAST_END=killed`. Systemd gives this information only to an `ExecStopPost=` command.
+//! That command runs the daemon's program with `--ended`, which writes a note into the runtime folder. The next run reads and removes the note.
 
 use std::fs;
 use std::io;
@@ -13,7 +13,7 @@ use wk_types::InstanceName;
 /// How the previous run of an instance ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum LastEnd {
-    /// There was none, or it ended by itself: it drained, crashed or hung.
+    /// There was no previous run, or it ended by itself: it drained, crashed or hung.
     #[default]
     Own,
     /// It was killed from outside: by a person, by the kernel for lack of memory, or at the deadline of its stop.
@@ -28,8 +28,8 @@ impl LastEnd {
         if env.get("WK_LAST_END") == Some(KILLED) { Self::Killed } else { Self::Own }
     }
 
-    /// Reads the variables of systemd. A process that hangs is killed by the `watchdog`, but that is its own fault. A crash dumps core or has another
-    /// signal. Source: systemd.exec(5), `$SERVICE_RESULT`, `$EXIT_CODE`, `$EXIT_STATUS`.
+    /// Reads the variables of systemd. A kill by the `watchdog` does not count as a kill from outside, because the process hung.
+    /// A crash is recognised by its core dump or signal. Source: systemd.exec(5), `$SERVICE_RESULT`, `$EXIT_CODE`, `$EXIT_STATUS`.
     fn of_service(env: &Env) -> Self {
         let by = |name| env.get(name).unwrap_or_default();
         match (by("SERVICE_RESULT"), by("EXIT_CODE"), by("EXIT_STATUS")) {
@@ -55,7 +55,7 @@ impl LastEnd {
     pub(crate) fn take(runtime_dir: &Path, instance: InstanceName) -> Self {
         let path = path(runtime_dir, instance);
         let said = fs::read_to_string(&path).unwrap_or_default();
-        // Ignore a note that cannot be removed. Otherwise each later run would read it again, although it describes only one end.
+        // Ignore a note that cannot be removed. Otherwise every later run would also believe that its predecessor was killed.
         if said == KILLED && gone(&path).is_ok() { Self::Killed } else { Self::Own }
     }
 }

@@ -33,7 +33,7 @@ pub fn stop_timeout(config: &Config, daemon: Daemon) -> Duration {
     config.supervisor.daemons.of(daemon).stop_timeout.unwrap_or(default)
 }
 
-/// Default limit for the store of the cluster daemon at a stop. The supervisor has the same value.
+/// Default time that the cluster daemon gets at shutdown to write its store. The supervisor uses the same value.
 pub const HARD_STOP_DEFAULT: Duration = Duration::from_secs(300);
 
 /// Returns the time between SIGTERM and the end of a daemon that writes its remaining data ([`crate::Context::closing`]).
@@ -113,7 +113,7 @@ pub struct Launch {
     pub runtime_dir: PathBuf,
     /// Inherited descriptors that were not taken yet.
     pub fds: NamedFds,
-    /// Handover to another program in this process, and the way back to the previous one.
+    /// State for a handover to another program in this process, and for its rollback.
     pub passage: Arc<Passage>,
     /// True when a supervisor started this process.
     pub supervised: bool,
@@ -186,7 +186,7 @@ impl Launch {
         let var = |name| env.get(name).ok_or(LaunchError::Missing(name));
         let (mut fds, others) = NamedFds::inherit_all(var("WK_LISTEN_FDS")?, var("WK_LISTEN_FDNAMES")?)?;
         let handed = Handed::find(env, others);
-        // The inherited descriptors keep their numbers, which the next program of a handover expects.
+        // Work with copies and keep the inherited descriptors, because the next program of a handover expects them at the same numbers.
         let kept = if daemon == Daemon::Gateway { fds.copies().ok().map(|copies| std::mem::replace(&mut fds, copies)) } else { None };
         let passage = Passage::watched(kept, handed);
         let config = fds.take("config").ok_or(LaunchError::Missing("descriptor config"))?;

@@ -1,7 +1,7 @@
 //! Replaces the log file of a running daemon.
 //!
-//! Below a supervisor a daemon can write only to the paths that it needs. So after a log rotation it cannot open the new log file itself. The
-//! supervisor sends the open file through the socket `log`.
+//! Under the supervisor a daemon is sandboxed, so it cannot open the new log file after a rotation.
+//! The supervisor opens the file and sends the descriptor through the socket `log`.
 
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -28,7 +28,7 @@ pub async fn follow_log(socket: OwnedFd) {
         }
     };
     let ended: io::Result<std::convert::Infallible> = followed.await;
-    tracing::warn!(err = ended.err().map(|e| e.to_string()), "a log file that is moved away is written to until the next start");
+    tracing::warn!(err = ended.err().map(|e| e.to_string()), "cannot follow log rotation until the next start");
     std::future::pending().await
 }
 

@@ -1,5 +1,5 @@
-//! Membership in a node whose daemons are started by systemd. The cluster daemon hosts the node table. This process reports its name and state, and
-//! acts on its own row of the table, as it would on `Activate` and `Admit` of a supervisor.
+//! Membership in a node whose daemons are started by systemd. There the cluster daemon is the *host* of the node table.
+//! This process reports its name and state to the host. Changes of its own row replace the supervisor's `Activate` and `Admit` requests.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -98,7 +98,7 @@ impl Membership {
                         tracing::info!(error = ended.err().map(|e| e.message().to_owned()), "host of the node table is gone");
                         hosted.store(false, Ordering::Relaxed);
                         if leaving.is_cancelled() {
-                            // Without a host, no one can give the buckets of this worker to others. They get them when it ends.
+                            // Without a host, the buckets of this worker cannot be moved in advance. Other workers get them after it exits.
                             context.begin_drain();
                         }
                         let now = || pb::JoinReport {
@@ -139,7 +139,7 @@ fn own_row<'a>(table: &'a pb::Table, report: &pb::JoinReport) -> Option<&'a pb::
     table.instances.iter().find(|row| row.name == report.instance && row.incarnation == report.incarnation)
 }
 
-/// Orders from the table that this process has carried out. Each is carried out once.
+/// Turns changes of this process's row into `Activate` and `Admit` requests. Each request is made only once.
 struct Orders {
     context: Context,
     activated: bool,

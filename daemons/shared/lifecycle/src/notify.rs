@@ -51,8 +51,8 @@ impl Notifier {
         self.offer("STOPPING=1\n");
     }
 
-    /// Sends keep-alives forever, as long as the daemon is alive. The interval is a third of the one that systemd asked for. Without such an interval
-    /// it only waits.
+    /// Sends keep-alives while the daemon passes its liveness check, three times per watchdog interval of systemd. Never returns.
+    /// If the watchdog is off, nothing is sent.
     pub(crate) async fn watchdog(self, board: Arc<Board>) {
         let Some(every) = sd_notify::watchdog_enabled().filter(|d| self.on && *d > Duration::ZERO) else {
             return std::future::pending().await;

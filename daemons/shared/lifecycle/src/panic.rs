@@ -8,7 +8,7 @@ thread_local! {
     static GUARDED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Function that tries to save the situation before a failure ends the process.
+/// Function that runs before a failure ends the process, for example to roll back a handover.
 type Rescue = Box<dyn Fn(&str) + Send + Sync>;
 
 static RESCUE: OnceLock<Rescue> = OnceLock::new();

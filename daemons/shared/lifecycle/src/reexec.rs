@@ -1,8 +1,8 @@
 //! Handover: replaces the program of this process by exec. Process id and sockets stay, so clients stay connected.
 //!
-//! The new program first passes a trial run. Then the daemon writes its state into memory and executes the new program. That one reads the state
-//! ([`Handed`]) and reports when it serves ([`Context::took_over`]). Until then it can go back: it executes the previous program again, with the same
-//! state. It does so when its service function fails, when it panics, or when it takes too long ([`Passage`]).
+//! The new program first passes a trial run. Then the daemon writes its state into a memfd and executes the new program. The new program reads the
+//! state ([`Handed`]) and reports when it is serving ([`Context::took_over`]). If it fails, panics or takes too long before that, the handover is
+//! rolled back: the previous program is executed again with the same state ([`Passage`]).
 
 mod fault;
 mod order;
@@ -36,7 +36,7 @@ use crate::fd::{NamedFds, OtherFds, sealed};
 
 /// Environment variable with the numbers of the descriptors that the previous program left: [`Handed`].
 const VARIABLE: &str = "WK_HANDOVER";
-/// Environment variable with the reason why the next program failed.
+/// Environment variable that is set at a rollback, with the reason why the new program failed.
 const FAILED: &str = "WK_HANDOVER_FAILED";
 
 /// State and descriptors that the previous program left in this process.
@@ -45,7 +45,7 @@ pub struct Handed {
     state: File,
     /// Open descriptors that do not belong to the launch.
     fds: OtherFds,
-    /// Number of the handover. 0: the next program has failed, and this one continues.
+    /// Number of the handover. 0: this is a rollback after the new program failed.
     number: u64,
     /// Reason for the failure.
     failed: Option<String>,
@@ -119,8 +119,8 @@ fn take_name() {
     }
 }
 
-/// Replaces this program by `program`, which gets `state`. The descriptors of the launch stay open, and those that the caller keeps open. Returns
-/// only when the exec fails. Then everything is as before.
+/// Replaces this program by `program`, which gets `state`. The descriptors in `named` stay open, and so do all without close-on-exec.
+/// Returns only when the exec fails; then nothing has changed.
 ///
 /// # Errors
 /// Always: the reason why this program continues.
@@ -130,7 +130,7 @@ pub fn execute(program: &Path, named: &mut NamedFds, config: &str, state: &[u8],
     let before = File::open("/proc/self/exe")?;
     let held = named.copy("config")?;
     if crate::stop::is_asked() {
-        return Err(io::Error::other("this process is to stop"));
+        return Err(io::Error::other("this process was asked to stop"));
     }
     // Duplicated descriptors stay open across the exec, unlike the originals. If the exec fails, they are closed here.
     let copies = [rustix::io::dup(&file)?, rustix::io::dup(&before)?, rustix::io::dup(&held)?];
@@ -151,8 +151,7 @@ impl Context {
         self.inner.passage.handed.lock().as_mut().map(Handed::state).transpose()
     }
 
-    /// Returns the first of these numbers that occurs twice, or for which the previous program left no descriptor. The numbers must be in ascending
-    /// order.
+    /// Checks descriptor numbers, which must be sorted. Returns a number that occurs twice or that the previous program did not leave open, if any.
     #[must_use]
     pub fn not_handed(&self, numbers: &[RawFd]) -> Option<RawFd> {
         let handed = self.inner.passage.handed.lock();
@@ -161,8 +160,8 @@ impl Context {
         twice.or_else(|| numbers.iter().copied().find(|number| !is_there(*number)))
     }
 
-    /// Completes the handover: this program now serves, and there is no way back. `text` describes the result for operators. Returns the remaining
-    /// open descriptors. `None`: there was no handover.
+    /// Completes the handover: this program is now serving, and a rollback is no longer possible. `text` describes the result for operators.
+    /// Returns the remaining open descriptors. `None`: there was no handover.
     #[must_use]
     pub fn took_over(&self, text: &str) -> Option<OtherFds> {
         let Handed { state: _, fds, number, failed, back: _ } = self.inner.passage.handed.lock().take()?;
@@ -179,7 +178,7 @@ impl Context {
     /// Fails if a test has set a fault for this step ([`Step`]).
     ///
     /// # Errors
-    /// The fault of the test.
+    /// The injected fault.
     pub fn may_fail_at(&self, step: Step) -> Result<(), Failure> {
         strike(step, self.config().mode, &self.inner.passage)
     }
@@ -197,7 +196,7 @@ mod tests {
         for _ in 0..2 {
             let Err(error) = execute("/nowhere/at/all".as_ref(), &mut named, "theirs", b"state", 7);
             assert_eq!(error.kind(), io::ErrorKind::NotFound);
-            // A disconnected client does not end this process.
+            // SIGPIPE is still ignored, so writing to a disconnected client does not end this process.
             let (reader, mut writer) = io::pipe().unwrap();
             drop(reader);
             assert_eq!(writer.write_all(b"x").unwrap_err().kind(), io::ErrorKind::BrokenPipe);

@@ -59,7 +59,7 @@ impl Lifecycle for LifecycleService {
 
 struct AdminService {
     context: Context,
-    /// Task that restores the log filter of the start.
+    /// Timer task that restores the initial log filter.
     back: Mutex<JoinSet<()>>,
 }
 
@@ -102,7 +102,7 @@ impl Admin for AdminService {
         let log = self.context.inner.log.as_ref().ok_or_else(|| Status::failed_precondition("no log handle"))?;
         log.set_filter(filter).map_err(|e| Status::invalid_argument(e.to_string()))?;
         tracing::info!(filter, for_ms, "log filter changed");
-        // The timer of an earlier change must not end this one.
+        // Replacing `self.back` cancels the timer of an earlier change, which must not reset this filter.
         let mut back = JoinSet::new();
         let log = log.clone();
         let time = Duration::from_millis(*for_ms);
@@ -110,7 +110,7 @@ impl Admin for AdminService {
             back.spawn(async move {
                 sleep(time).await;
                 log.reset_filter();
-                tracing::info!("the log filter of the start holds again");
+                tracing::info!("the initial log filter is restored");
             });
         }
         *self.back.lock() = back;

@@ -30,8 +30,8 @@ const DRAIN_TICK: Duration = Duration::from_millis(100);
 /// Tasks that still run after the service function has returned get at least this time, even after the drain deadline.
 const JOIN_GRACE: Duration = Duration::from_millis(200);
 
-/// A worker that is asked to stop waits this long for others to take over its buckets. After it the drain begins in any case. The sum of both times
-/// is below the unit's `TimeoutStopSec=` (30 s).
+/// A worker that is asked to stop waits at most this long for others to take over its buckets, and then drains.
+/// This time plus the stop timeout must be below the unit's `TimeoutStopSec=` (30 s).
 const LEAVE_MAX: Duration = Duration::from_secs(10);
 
 /// Description of a daemon's program.
@@ -129,7 +129,7 @@ where
     let log = context.listener("log").map(|socket| tokio::spawn(follow_log(socket)));
     let watchdog = tokio::spawn(context.notifier().watchdog(context.inner.board.clone()));
     let membership = membership.map(|m| tokio::spawn(m.follow(context.clone())));
-    // After a handover, the supervisor has already sent both requests to the previous program.
+    // After a handover, the supervisor does not repeat `Activate` and `Admit`, because it already sent them to the previous program.
     if takes_over || (!context.supervised() && membership.is_none()) {
         context.tasks().spawn({
             let context = context.clone();
@@ -163,7 +163,7 @@ where
                 tracing::warn!("nobody has taken the share over: draining");
                 context.begin_drain();
             }
-            // Another part has begun the drain, which now has a deadline.
+            // Another task has begun the drain. Loop again to wait for its deadline.
             () = drain.cancelled(), if context.drain_deadline().is_none() => {}
             () = at(context.drain_deadline()) => {
                 let left = context.in_flight();

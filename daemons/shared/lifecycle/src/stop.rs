@@ -1,5 +1,5 @@
-//! Records the signals that ask this process to stop. The main loop handles them a moment later. If a handover executes another program in between,
-//! the main loop never sees them, so the handover checks [`is_asked`].
+//! Records the signals that ask this process to stop. A handover checks [`is_asked`] right before its exec.
+//! Otherwise a signal that the main loop has not handled yet would be lost.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,11 +1,11 @@
-//! Home node of a cluster with several nodes, as the other daemons of a node see it.
+//! Tells the daemons of a node which node is the *home node*: the node that currently serves the cluster.
 //!
-//! The cluster daemon writes a note into the runtime folder. It names the home node, which serves the cluster. Gateways work on every node, for the
-//! workers of the home node. The other daemons work on the home node only, and rest elsewhere.
+//! The cluster daemon writes this into a file in the runtime folder, the *note*. Gateways run on every node and forward to the workers of the home
+//! node. The other daemons work only on the home node; on other nodes they are idle ("rest").
 //!
-//! The note is a lease: the cluster daemon renews it while it can reach a majority, or the home node. A daemon that has worked ends as soon as the
-//! lease expires, because its state may be outdated. It also ends when another node has served meanwhile. A gateway ends when the other nodes have
-//! continued without its clients, because these have missed messages. After the restart the daemon reads the note again.
+//! The note is a lease. The cluster daemon renews it while it can reach a majority, or the home node. A working daemon exits as soon as the lease
+//! expires, or if another node has been the home node in the meantime, because its state may be outdated. A gateway exits when the cluster has
+//! dropped its sessions, because its clients have missed messages. After the restart the daemon reads the note again.
 //!
 //! A node without other nodes in its configuration has no note.
 
@@ -31,14 +31,14 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 pub struct Home {
     /// Id of the home node.
     pub node: u16,
-    /// Grows each time another node becomes the home node.
+    /// Counter that increases each time the home node changes.
     pub turn: u64,
-    /// End of the lease: until then this node is certain to be the home node, or to reach it. Time of [`monotonic_ms`], which all processes of a
-    /// machine share.
+    /// End of the lease. Until then this node is guaranteed to be the home node, or to be connected to it.
+    /// The clock is [`monotonic_ms`], which all processes of a machine share.
     pub until_ms: u64,
     /// Addresses of this node for clients, as its `/route` returns them.
     pub clients: Addresses,
-    /// Number of times that the other nodes have continued without the clients of this node.
+    /// Number of times that the cluster lost contact with this node and dropped the sessions of its clients.
     pub losses: u32,
     /// True when the home node delivers to the gateway of this node, so that clients can log in.
     pub delivers: bool,
@@ -59,7 +59,7 @@ impl Home {
         }
     }
 
-    /// Lines are only added at the end, because daemons of an earlier release read the note too.
+    /// Parses the note. Add new lines only at the end, because daemons of an earlier release read the note too.
     fn parse(text: &str) -> Option<Self> {
         let mut lines = text.lines();
         let node = lines.next()?.parse().ok()?;
@@ -92,7 +92,7 @@ impl Home {
         fs::rename(fresh, path)
     }
 
-    /// Returns the term in which a daemon of node `us` may work now. The daemon ends when the term changes. `None`: it rests.
+    /// Returns the *term* of a daemon on node `us`: `losses` for a gateway, else `turn`. The daemon exits when it changes. `None`: it must rest.
     fn time_of(&self, daemon: Daemon, us: u16) -> Option<u64> {
         let works = if daemon == Daemon::Gateway { Some(self.losses.into()) } else { (self.node == us).then_some(self.turn) };
         works.filter(|_| self.holds())
@@ -119,7 +119,7 @@ impl Context {
         let mut noted = self.inner.noted.lock();
         match Home::look(self.runtime_dir()) {
             Ok(home) => *noted = home,
-            Err(err) => tracing::debug!(%err, "the node that serves is looked for again soon"),
+            Err(err) => tracing::debug!(%err, "cannot read the note about the home node: retrying soon"),
         }
         noted.clone()
     }
@@ -148,7 +148,7 @@ impl Context {
     /// The home node, if this daemon has to rest.
     pub fn begins(&self) -> Result<(), Box<Home>> {
         let time = self.time()?;
-        // The first term stays. In a later one this process must end.
+        // Only the first term is recorded. If the term changes later, this process must exit.
         self.inner.time.get_or_init(|| time);
         Ok(())
     }
@@ -158,8 +158,8 @@ impl Context {
         self.inner.time.get().copied().unwrap_or(0)
     }
 
-    /// Like [`Context::begins`], for a program that takes over the clients of a previous program, which began in the term `time`. If that term is
-    /// over, the process exits at once.
+    /// Like [`Context::begins`], but after a handover. `time` is the term in which the previous program began.
+    /// If that term is over, the process exits at once.
     pub fn goes_on(&self, time: u64) {
         if self.begins().is_err() || self.began_in() != time {
             leave_at_once();
@@ -195,7 +195,7 @@ impl Context {
         true
     }
 
-    /// Completes when this daemon has worked and must end: another node serves, or has continued without the clients of this node.
+    /// Completes when this daemon has begun to work and must now exit, because its lease has expired or its term is over.
     ///
     /// # Cancel safety
     /// Safe.
@@ -212,11 +212,11 @@ impl Context {
     }
 }
 
-/// Exits at once, because another node serves, or has continued without the clients of this node. Items in flight can no longer be stored, and
-/// clients have missed messages.
+/// Exits at once, without a drain, because the lease has expired or the term is over.
+/// Items in flight can no longer be stored, and clients have missed messages.
 #[expect(clippy::exit, reason = "nothing that is left here may be finished")]
 pub(crate) fn leave_at_once() -> ! {
-    tracing::warn!("the others have gone on without this node: it begins anew, and its clients connect again");
+    tracing::warn!("the cluster has continued without this node: this daemon restarts, and its clients connect again");
     std::process::exit(Exit::Anew.code().into())
 }
 

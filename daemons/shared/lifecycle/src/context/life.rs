@@ -47,8 +47,8 @@ impl Context {
         self.inner.notifier.starts_longer(why, START_LONGER);
     }
 
-    /// Reports that the start waits for something outside this machine, in words for operators. Meanwhile neither the supervisor nor systemd ends the
-    /// process. systemd needs a repeated call within a minute. An empty text means that the start continues.
+    /// Reports that the start is waiting for something outside this machine. `why` is shown to operators; an empty text ends the wait.
+    /// Meanwhile the start does not time out. Under systemd, the call must be repeated at least once a minute.
     pub fn waits_for(&self, why: &str) {
         if !why.is_empty() {
             self.starts_longer(why);
@@ -62,8 +62,8 @@ impl Context {
         self.say_status();
     }
 
-    /// Reports that a part of a ready daemon does not work, with the reason and advice for operators, for `wkctl status`. `None`: it works again. The
-    /// daemon stays ready, because the other parts continue.
+    /// Reports that a component of a ready daemon does not work. `why` gives the reason and advice for `wkctl status`; `None`: it works again.
+    /// The daemon stays ready, because its other components continue.
     pub fn set_trouble(&self, component: &str, why: Option<String>) {
         self.set_notice(component, why.is_none(), why);
     }
@@ -95,8 +95,8 @@ impl Context {
         Some(*began + time * 9 / 10)
     }
 
-    /// Reports that the daemon only writes its remaining data to disk. From now on only `hardStopTimeout` limits the drain. The supervisor, or
-    /// systemd, notices the progress and waits as long.
+    /// Reports that the daemon is only writing its remaining data to disk.
+    /// From now on the drain is limited by `hardStopTimeout` instead of `stopTimeout`. The supervisor or systemd also waits for that long.
     pub fn closing(&self) {
         self.inner.closing.store(true, Ordering::Relaxed);
     }
@@ -108,7 +108,7 @@ impl Context {
             return;
         }
         self.inner.drain_began.get_or_init(Instant::now);
-        // No handover follows any more, so the copies of the listeners are closed.
+        // A draining process does no handover, so close the copies of the listeners that were kept for one.
         drop(self.inner.passage.named.lock().take());
         self.inner.board.set(READY, false);
         self.inner.board.set(DRAIN, true);
@@ -116,7 +116,8 @@ impl Context {
         self.inner.shutdown.cancel();
     }
 
-    /// True for a worker of a node with a host. Other workers take over its buckets before it drains, and the membership begins the drain.
+    /// True for a worker that is connected to the host of the node table.
+    /// Other workers take over its buckets first, and `Membership` then begins the drain.
     pub(crate) fn may_leave(&self) -> bool {
         matches!(self.instance().daemon, Daemon::Worker(_)) && self.inner.hosted.load(Ordering::Relaxed)
     }

@@ -62,7 +62,7 @@ pub(super) struct Taken {
 impl Taken {
     pub(super) fn of(kept: Kept) -> Self {
         let own = kept.entries("").ok().filter(|_| kept.exactly).map(|(files, _)| files).unwrap_or_default();
-        // The state belongs to no node, so that existing files are sent again.
+        // The default state matches no node, so the home node sends each of these files again or deletes it.
         let have = own.into_keys().map(|name| (name, pb::FileState::default())).collect();
         Self { kept, have, next: None }
     }
@@ -80,12 +80,15 @@ impl Taken {
         loop {
             let process = table.wait_for(serves).await;
             let mut elsewhere = table.clone();
-            // Cancel-safe: see above.
+            // Cancel-safe: each part of a file is written completely or not at all.
             tokio::select! {
                 ended = self.follow_one(&process.1, &mut pause) => if let Err(err) = ended {
-                    tracing::debug!(%err, "files of the node that serves are followed again soon");
+                    tracing::debug!(%err, "replication of files from the home node failed: retrying soon");
                     if err.raw_os_error().is_some() && let Some(others) = trouble.pass() {
-                        tracing::warn!(%err, folder = %self.kept.folder.display(), others, "if this node is to serve, it will lack what operators change now: it cannot write it");
+                        tracing::warn!(
+                            %err, folder = %self.kept.folder.display(), others,
+                            "cannot write replicated files: operators' changes will be missing after a failover"
+                        );
                     }
                 },
                 () = elsewhere.wait_for(|table| (serves(table).as_ref() != Some(&process)).then_some(())) => {}
@@ -134,7 +137,8 @@ impl Taken {
                 }
             }
             None => {
-                // The file has grown. It leaves `have` until the write succeeds, so that after an error the whole file is requested again.
+                // Append to a file that has grown. Remove it from `have` until the write succeeds, so that the whole file is requested again after an
+                // error.
                 let had = self.have.remove(&part.name);
                 let file = OpenOptions::new().write(true).open(&path)?;
                 if file.metadata()?.len() < part.at {

@@ -1,4 +1,4 @@
-//! A home node and a node with a copy, connected by a real socket.
+//! Tests the replication of files from a home node to another node, over a real socket.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
@@ -67,7 +67,7 @@ fn put(data: &Path, name: &str, text: &str) {
     fs::rename(new, path).unwrap();
 }
 
-/// Creates a table of nodes in which `home` serves.
+/// Creates a node table in which `home` is the home node.
 fn table(before: &Table, home: &Home) -> Arc<Table> {
     let own = pb::Table { epoch: 1, node_id: 1002, ..Default::default() };
     let cluster = ClusterTable { epoch: before.epoch + 1, nodes: vec![home.row()], ..Default::default() };
@@ -114,7 +114,7 @@ async fn the_next_node_has_what_the_first_one_kept() {
     until("an end", || text(own.path(), "gone").is_none()).await;
     assert_eq!(kept.metadata().unwrap().len(), longer.len() as u64, "only the end was sent");
 
-    // Another node serves, which has other files.
+    // Another node, with different files, becomes the home node.
     first.life.abort();
     let second = Home::start(1003, &[("operators", "eve")]);
     let next = table(&tables.borrow().clone(), &second);

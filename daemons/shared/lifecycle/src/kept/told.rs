@@ -16,7 +16,7 @@ use wk_rpc::clock::unix_ms;
 
 use super::{Kept, States, on_thread, state};
 
-/// Interval at which changes are looked for.
+/// Interval at which the files are checked for changes.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Minimum interval between two copies of the charts.
 const CHARTS_EVERY: Duration = Duration::from_secs(300);
@@ -58,7 +58,7 @@ impl Told {
     async fn tell(mut self, out: mpsc::Sender<Result<pb::FilePart, Status>>) {
         loop {
             if let Err(err) = self.news(&out).await {
-                tracing::debug!(%err, "another node hears no more of the files here");
+                tracing::debug!(%err, "replication of files to another node has ended");
                 drop(out.try_send(Err(Status::unavailable(err.to_string()))));
                 return;
             }

@@ -1,4 +1,4 @@
-//! Fault injection for tests: a handover fails at one of its steps, or a program acts as one of a later release. It works only in the mode `test`.
+//! Fault injection for tests: makes a step of a handover fail, or makes a program pretend to be a later release. It works only in the mode `test`.
 
 use std::fs;
 use std::ops::RangeInclusive;
@@ -11,8 +11,9 @@ use wk_config::{Env, Mode};
 use super::Passage;
 use crate::exit::{Exit, Failure};
 
-/// Name of the environment variable: `<step>:<way>`, as in `pack:kill`, or the path of a file with this text, so that it can differ for each
-/// handover. Ways: `error`, `panic`, `hang`, `kill`. With `format:2`, a program that starts acts as one whose state format is newer by two.
+/// Environment variable with the fault setting `<step>:<way>`, such as `pack:kill`. Ways: `error`, `panic`, `hang`, `kill`. With `format:2`, the
+/// program pretends that its state format is two versions newer. The value may also be the path of a file with the setting, so that it can change
+/// between handovers.
 const ENV: &str = "WK_FAULT_REEXEC";
 
 /// Steps of a handover, in their order.
@@ -30,7 +31,7 @@ pub enum Step {
     Begin,
     /// The new program reads the state.
     Unpack,
-    /// The new program is complete and is about to serve.
+    /// The new program has restored the state and is about to serve.
     GoOn,
 }
 
@@ -47,15 +48,15 @@ impl Step {
         }
     }
 
-    /// A program that continues after a failed handover does not fail again.
+    /// False for the steps of the new program after a rollback, so that the restored program does not hit the same fault.
     fn may_fail(self, passage: &Passage) -> bool {
         let may_go_back = || passage.handed.lock().as_ref().is_some_and(|handed| handed.back.is_some());
         !matches!(self, Self::Begin | Self::Unpack | Self::GoOn) || may_go_back()
     }
 }
 
-/// Returns the state formats that a program can write and read: its own, and that of the previous release, so that a way back exists. The first call
-/// reads the fault setting, which then stays.
+/// Returns the state formats that a program can write and read: its own, and the previous one, which allows a downgrade.
+/// The fault setting is read only at the first call.
 #[must_use]
 pub fn state_formats(own: u32, mode: Mode) -> RangeInclusive<u32> {
     static LATER: OnceLock<u32> = OnceLock::new();

@@ -1,4 +1,4 @@
-//! Requests for a handover, and their checks before the daemon is involved.
+//! Requests for a handover, and the checks that run before a request is passed to the daemon.
 
 use std::convert::Infallible;
 use std::io;
@@ -34,7 +34,8 @@ impl Order {
         self.format
     }
 
-    /// Replaces this program by the new one, which gets `state`. Its descriptors must stay open across the exec. Returns only when this fails.
+    /// Replaces this program by the new one, which gets `state`. The caller must keep the descriptors in `state` open across the exec.
+    /// Returns only on failure.
     ///
     /// # Errors
     /// Always: the reason why this program continues.
@@ -51,7 +52,7 @@ impl Order {
         drop(self.tell.send(restart(why)));
     }
 
-    /// Refuses the handover, when a new process would fail, too.
+    /// Refuses the handover for a reason that would also make a new process fail, so that none is started.
     pub fn fail(self, why: &str) {
         drop(self.tell.send(pb::ReexecReply { why: why.to_owned(), restart: false }));
     }
@@ -101,12 +102,12 @@ fn lasts(key: &str, daemon: Daemon) -> bool {
     ADDRESSES.contains(&key) || limit().is_some_and(|limit| LIMITS.contains(&limit))
 }
 
-/// Returns all such values, as `key=value`.
+/// Returns all values that a handover cannot change, as `key=value`.
 pub(crate) fn lasting(config: &Config, daemon: Daemon) -> Vec<String> {
     config.texts().into_iter().filter(|(key, _)| lasts(key, daemon)).map(|(key, value)| format!("{key}={value}")).collect()
 }
 
-/// Returns a description of the first such value that differs. An invalid configuration is left to the new program.
+/// If `new` changes a value that a handover cannot change, returns a description of it. Unreadable JSON is left for the new program to report.
 fn only_new(old: &Config, new: &str, daemon: Daemon) -> Option<&'static str> {
     let (new, unknown) = Config::known_of_json(new).ok()?;
     let (old, new) = (old.texts(), new.texts());

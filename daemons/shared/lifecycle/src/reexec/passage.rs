@@ -1,4 +1,4 @@
-//! Executes the next program of a handover, or the previous one again.
+//! Executes the new program of a handover, or the previous program in a rollback.
 
 use std::convert::Infallible;
 use std::ffi::{CString, OsStr, OsString};
@@ -19,10 +19,10 @@ use crate::panic;
 
 /// The new program must serve within this time. Otherwise the previous one is executed again. The supervisor waits for 5 s.
 const SERVES_WITHIN: Duration = Duration::from_secs(3);
-/// Maximum wait for a lock on the way back. A thread that holds it for longer probably hangs.
+/// Maximum wait for a lock during a rollback. A thread that holds it for longer probably hangs.
 const LOCK_WITHIN: Duration = Duration::from_millis(200);
 
-/// Data for the next program of this process, and from the previous one. The threads that watch a handover share it.
+/// State of handovers: what the previous program left, and what the next program will need. It is shared with the thread that enforces the timeout.
 #[derive(Debug, Default)]
 pub struct Passage {
     /// Copies of the launch descriptors. They exist until the drain, and only where a handover is possible.
@@ -32,7 +32,7 @@ pub struct Passage {
 }
 
 impl Passage {
-    /// Creates the value. From now on the previous program is executed again if this one panics or does not serve in time.
+    /// Creates the state and arms the rollback: the previous program is executed again if this one panics or does not serve in time.
     pub(crate) fn watched(named: Option<NamedFds>, mut handed: Option<Handed>) -> Arc<Self> {
         let watch = handed.as_mut().and_then(|handed| handed.back.as_mut()?.watch.take());
         let passage = Arc::new(Self { named: Mutex::new(named), handed: Mutex::new(handed) });
@@ -46,7 +46,7 @@ impl Passage {
             }
         };
         if let Err(err) = std::thread::Builder::new().name("takeover".into()).spawn(watching) {
-            tracing::warn!(%err, "nothing watches the time of the takeover");
+            tracing::warn!(%err, "the handover has no timeout: cannot start its thread");
         }
         passage
     }
@@ -55,13 +55,13 @@ impl Passage {
     pub(crate) fn go_back(&self, why: &str) {
         let Some(mut handed) = self.handed.try_lock_for(LOCK_WITHIN) else { return };
         let Some(Handed { state, back: Some(back), .. }) = handed.as_mut() else { return };
-        tracing::error!(why, "the program before goes on");
+        tracing::error!(why, "rolling back to the previous program");
         let mut named = self.named.try_lock_for(LOCK_WITHIN);
         let Some(named) = named.as_mut().and_then(|named| named.as_mut()) else { return };
         let copies = rustix::io::dup(&*state).and_then(|state| Ok((state, rustix::io::dup(&back.program)?)));
         let error = match copies {
             Ok((state, program)) => {
-                // The signal at the death of the parent is set for each thread, and the thread that calls exec becomes the main thread.
+                // The parent-death signal is a per-thread setting. Set it again, because the thread that calls exec becomes the main thread.
                 if let Err(err) = set_parent_process_death_signal(back.dies_with) {
                     tracing::warn!(%err, "this process will outlive its supervisor");
                 }
@@ -71,7 +71,7 @@ impl Passage {
             }
             Err(err) => err.into(),
         };
-        tracing::error!(%error, "there is no way back");
+        tracing::error!(%error, "the rollback failed");
     }
 }
 
@@ -89,7 +89,7 @@ pub(super) fn become_program(program: &OsStr, name: &OsStr, vars: &[(&str, Strin
         named.stay_open(true)?;
         // Block signals until the next program has installed its handlers: the mask survives the exec, handlers do not.
         SigSet::all().thread_block()?;
-        // `Command::exec` would restore the default action of SIGPIPE, which ends the process, and leave it so after a failure.
+        // Not `Command::exec`: it resets SIGPIPE to its default action, which ends the process, and does not undo this if the exec fails.
         Ok(nix::unistd::execve(&program, &args, &vars)?)
     };
     let Err(error) = execute();

@@ -1,4 +1,5 @@
-//! Trial run of a program before a handover: can it continue the work of this one? It gets the configuration on standard input, and ends.
+//! Trial run before a handover. The new program is started as a child with the configuration on standard input, reports whether it can take over, and
+//! exits.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
@@ -19,7 +20,7 @@ use crate::exit::{Exit, Failure, OrExit};
 
 /// Command line argument of a trial run.
 const ARGUMENT: &str = "--takes-over";
-/// Output of a program that supports trial runs. The newest state format that it reads follows the first text, the oldest one the second text.
+/// Prefixes of the two lines that a trial run prints: one with the newest state format that the program reads, and one with the oldest.
 const READS_TO: &str = "reads states up to ";
 const READS_FROM: &str = "and none before ";
 /// Timeout of a trial run.
@@ -29,7 +30,7 @@ const CONFIG_BYTES_MAX: u64 = 4 << 20;
 /// Maximum length of an error text that is passed on. Unit: characters.
 const WORDS_MAX: usize = 500;
 
-/// Runs the trial. Returns the newest of these formats that the program reads. An error tells what to do instead.
+/// Runs the trial. Returns the newest of `formats` that the program reads. The error is the reply for the supervisor.
 pub(super) async fn run(program: &Path, config: &str, formats: &RangeInclusive<u32>) -> Result<u32, pb::ReexecReply> {
     let fails = |why: String| pb::ReexecReply { why, restart: false };
     let output = async {
@@ -72,8 +73,8 @@ fn judge(output: &Output, formats: &RangeInclusive<u32>) -> Result<u32, pb::Reex
     }
 }
 
-/// Answers a trial run: prints the state formats that this program reads, where `format` is its own, and checks whether it can serve with the
-/// configuration on standard input.
+/// Performs the trial run in the new program. Prints the state formats that it reads (`format` is its own), then calls `serves` to check the
+/// configuration from standard input.
 pub fn answer_trial(format: u32, serves: impl FnOnce(&Config) -> Result<(), Failure>) -> ExitCode {
     let answer = || {
         let mut text = String::new();
@@ -108,7 +109,7 @@ mod tests {
         let path = dir.path().join("program");
         fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
-        // Another test of this process may be forking, while the file is still open for writing.
+        // Retry on ETXTBSY: another test may have forked while the file was still open for writing.
         loop {
             match run(&path, "{}", &(2..=3)).await {
                 Err(busy) if busy.why.contains("Text file busy") => tokio::task::yield_now().await,

@@ -1,8 +1,7 @@
-//! Black box of a receiver: a small file with the item that it is handling. After a crash, the next run reads there which item was the cause.
+//! Black box of a receiver: a small file (the *note*) that names the item being handled. After a crash, the next run reads which item caused it.
 //!
-//! A receiver writes the note before it handles a replayed item. The note survives the process, because it is in the kernel's memory. So the sender
-//! learns which item killed the receiver, and does not refuse others that were only in flight. New items are not noted: an item is refused only at
-//! the second death, and by then it is a replay.
+//! The note survives a crash because it is in the page cache. It lets the sender refuse only the item that killed the receiver, and not others that
+//! were in flight. Only replayed items are noted. That is enough, because an item is refused only after the second crash, and by then it is a replay.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -81,7 +80,7 @@ impl Past {
     }
 }
 
-/// Note of one instance, kept across its runs. Writes do not block, because the file lies in the kernel's memory.
+/// Note file of one instance, kept across its runs. Writes do not block, because they only go to the page cache.
 #[derive(Debug, Default)]
 pub struct BlackBox {
     file: Option<File>,
@@ -104,7 +103,7 @@ impl BlackBox {
         if past == Past::Drained {
             this.write(&Past::Unknown);
         }
-        // Keep the note of a death until this run handles an item, because this run may die before it has informed the senders.
+        // Keep the note of a crash until this run handles an item, because this run may die before it has informed the senders.
         Ok((this, past))
     }
 

@@ -5,7 +5,7 @@
 use bytes::{BufMut, BytesMut};
 use wk_types::{ChannelType, ConnId, DeviceFlag, DeviceLevel, Reason};
 
-/// The bytes are not a valid frame: a bug, or a foreign peer. The whole stream is refused.
+/// The bytes are not a valid frame, because of a bug or because the peer speaks another protocol. The whole stream is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The input ends inside a field.

@@ -1,6 +1,6 @@
 //! Frames on a Unix socket, which carry the messages of a link: `u32` length, then the message.
 //!
-//! Both sides first send [`PREFACE`]. It tells these connections from those of gRPC, which use the same socket.
+//! Both sides first send [`PREFACE`]. It distinguishes link connections from gRPC connections, which use the same socket.
 
 use std::io;
 use std::marker::PhantomData;

@@ -11,7 +11,7 @@ use wk_types::{Daemon, Incarnation, Place};
 /// One run of a gateway.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Life {
-    /// Place of the gateway.
+    /// Node and slot of the gateway.
     pub place: Place,
     /// Random id of this run.
     pub incarnation: Incarnation,
@@ -68,7 +68,7 @@ impl Gateways {
     /// False for a gateway that has never been ready, and may never be. It has no clients, so nothing waits for its snapshot.
     fn has_begun(&self, place: Place, row: &Row) -> bool {
         let starts = matches!(row.state, RowState::Spawning | RowState::Starting);
-        // A new supervisor also reports this state for a gateway with clients that it has not reached yet.
+        // A restarted supervisor also reports "starting" for a running gateway that it has not reached yet. That gateway may have clients.
         let may_have_clients = !self.known || self.live.get(&place) == Some(&row.incarnation);
         !starts || may_have_clients
     }
@@ -76,7 +76,7 @@ impl Gateways {
     /// Sets the running gateways and returns the sessions that are no longer valid.
     pub fn set_live(&mut self, live: BTreeMap<Place, Incarnation>) -> Vec<Void> {
         self.known = true;
-        // Sessions from a newer run stay. Only the run that the supervisor has seen ending is invalid.
+        // Invalidate only the sessions of the run that has ended. Sessions of a newer run stay.
         let dead = self.live.iter().filter(|(place, incarnation)| live.get(place) != Some(incarnation));
         let void: Vec<Void> = dead.map(|(place, incarnation)| Void::Life(Life { place: *place, incarnation: *incarnation })).collect();
         // A gateway on another node sends its sessions again when that node returns, even in the same run.
@@ -100,7 +100,7 @@ impl Gateways {
         }
     }
 
-    /// Handles a newer run that has connected by a link. Sessions of older runs become invalid.
+    /// Records that a newer run of a gateway has opened a link. The sessions of its older runs become invalid.
     pub fn met(&mut self, new: Life) -> Void {
         self.snapshots.retain(|place, snapshot| *place != new.place || snapshot.incarnation == new.incarnation);
         Void::OtherThan(new)

@@ -7,11 +7,11 @@ use wk_types::Bucket;
 const ITEM_HEAD_BYTES: usize = 4 + 1 + 1 + 2 + 2;
 /// Flag: a receiver may have seen this item before.
 pub(crate) const FLAG_REPLAY: u8 = 1;
-/// Flag: something at the sender waits until the item is received.
+/// Flag: the sender is waiting for the item to be received, so the receiver reports that at once.
 pub(crate) const FLAG_CONFIRM: u8 = 2;
-/// Flag: something at the sender waits until the item is settled.
+/// Flag: the sender is waiting for the item to be settled, so the receiver reports that at once.
 pub(crate) const FLAG_AWAITED: u8 = 4;
-/// Kind number of a gap. It has no item, and skips `gap` more positions.
+/// Kind number of a gap: a header without an item, which skips the number of positions in its `gap` field.
 pub(crate) const KIND_GAP: u8 = 0;
 
 /// Appends one item frame: `u32` body length, kind, flags, bucket, `u16` gap (0), body.
@@ -25,8 +25,8 @@ pub(crate) fn put_item(out: &mut BytesMut, kind: u8, flags: u8, bucket: Bucket, 
     out.put_slice(body);
 }
 
-/// Appends a gap of one position, or extends the gap that ends the batch. `gap_at` is the start of that gap: the bytes alone do not show it, because
-/// the end of a body may look like a gap.
+/// Appends a gap of one position, or extends the gap at the end of the batch. `gap_at` is the offset of that gap, if there is one.
+/// It cannot be found from the bytes, because the end of a body may look like a gap.
 pub(crate) fn put_gap(out: &mut BytesMut, gap_at: &mut Option<usize>) {
     if let Some(tail) = gap_at.and_then(|at| out.get_mut(at..))
         && let Some(count) = tail.last_chunk_mut::<2>()

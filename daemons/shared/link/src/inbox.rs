@@ -1,4 +1,4 @@
-//! Receiving end of a link, as a state machine without I/O: it finds new items, tracks unsettled ones, and creates reports.
+//! Receiving end of a link, as a state machine without I/O: it drops duplicates, tracks unsettled items, and creates reports for the sender.
 
 use std::collections::VecDeque;
 
@@ -26,7 +26,7 @@ pub struct Received {
     pub body: Bytes,
 }
 
-/// After this many outcomes, a report is sent at once. If this process dies before a delayed report, at most this many items are done twice.
+/// A report is sent at once when this many items have been settled. This limits how many are processed twice if this process dies before it reports.
 const WAITING_OUTCOMES: u64 = 8;
 
 /// Urgency of the next report.
@@ -36,7 +36,7 @@ pub enum Owes {
     Nothing,
     /// Items were received. Their outcomes follow soon, and one report can contain both.
     Receipts,
-    /// Items were settled. Until the sender knows it, it would send the items again to the next run of this process.
+    /// Items were settled. Until the sender gets the report, it would send them again after a restart of this process.
     Outcomes,
     /// The sender waits for the report.
     Now,
@@ -49,15 +49,15 @@ enum PositionState {
     Done,
     /// An item that is not settled.
     Open,
-    /// An item that is not settled, and something at the sender waits for its outcome.
+    /// An item that is not settled, and whose outcome the sender is waiting for.
     Awaited,
 }
 
 /// Maximum number of positions that a sender can skip at once. Its ring is far smaller.
 const SKIP_MAX: u64 = 1 << 24;
 
-/// Maximum number of failed positions that are kept for a repeated report. It is far above the ring size of a sender (`LinkSetConfig::ring_items`).
-/// The sender knows about older failures, or it could not have sent the later items.
+/// Maximum number of failed positions that are kept to be reported again. It is far above the ring size of a sender (`LinkSetConfig::ring_items`).
+/// So the sender must already know about older failures: otherwise its ring would have been too full for the later items.
 const FAILED_MAX: usize = 1 << 17;
 
 /// Report to the sender.
@@ -113,8 +113,8 @@ impl Inbox {
         self.open_count
     }
 
-    /// Begins a stream. The sender still holds everything from `first` on. Settled positions among them are reported again, because the last report
-    /// may be lost.
+    /// Begins a stream. `first` is the oldest position that the sender still has.
+    /// Settled positions from `first` on are reported again, because the last report may have been lost.
     pub fn on_hello(&mut self, first: Position) {
         self.fresh.clear();
         if self.open.is_empty() && self.received < first.saturating_sub(1) {
@@ -178,7 +178,7 @@ impl Inbox {
         }
     }
 
-    /// Settles an item: its outcome would survive the death of this process. Returns true if the report is now more urgent.
+    /// Settles an item, which means that its outcome would survive a crash of this process. Returns true if the next report has become more urgent.
     pub fn settle(&mut self, position: Position) -> bool {
         let before = self.owes();
         self.close(position);
@@ -192,7 +192,7 @@ impl Inbox {
         self.owes() > before
     }
 
-    /// Like [`Inbox::settle`], but reports that nothing was done.
+    /// Like [`Inbox::settle`], but reports the item as failed.
     pub fn fail(&mut self, position: Position) -> bool {
         let before = self.owes();
         if !self.close(position) {
@@ -249,7 +249,7 @@ impl Inbox {
         Some(Report { received: self.received, settled: std::mem::take(&mut self.fresh), failed })
     }
 
-    /// Returns the state for a handover to another program. [`Inbox::on_hello`] repeats what is new since the last report.
+    /// Returns the state for a handover to another program. Pending reports are left out, because [`Inbox::on_hello`] rebuilds them.
     pub(crate) fn pack(&self) -> pb::InboxState {
         let Self { received, base, open, open_count: _, fresh: _, fresh_count: _, failed, fresh_failed: _, dirty: _, hurry: _, greeted: _ } =
             self;
@@ -262,7 +262,7 @@ impl Inbox {
         pb::InboxState { received: *received, first: *base, places, failed: failed.iter().copied().collect(), ..Default::default() }
     }
 
-    /// Restores the state after a handover. [`Inbox::on_hello`] must be called first. `None`: the state is invalid.
+    /// Restores the state after a handover. Call [`Inbox::on_hello`] before using it. `None`: the state is invalid.
     pub(crate) fn unpack(state: &pb::InboxState) -> Option<Self> {
         let place = |place: &u8| match place {
             0 => Some(PositionState::Done),
@@ -271,7 +271,7 @@ impl Inbox {
             _ => None,
         };
         let open = state.places.iter().map(place).collect::<Option<VecDeque<PositionState>>>()?;
-        // The first position of an inbox without a sender is 0.
+        // `first` is 0 in an inbox that has not received anything.
         let behind = state.first.max(1).checked_add(open.len() as u64)?;
         (state.received.checked_add(1)? == behind).then(|| Self {
             received: state.received,

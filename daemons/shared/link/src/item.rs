@@ -159,7 +159,7 @@ pub struct Encoder {
     chunk: BytesMut,
 }
 
-/// Size of a chunk. An unsettled item keeps its chunk in memory, so chunks are small compared with the queues. Unit: bytes.
+/// Size of a chunk. It is small compared with the queues, because one unsettled item keeps its whole chunk in memory. Unit: bytes.
 const CHUNK_BYTES: usize = 16 << 10;
 
 impl Encoder {

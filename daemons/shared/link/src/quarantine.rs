@@ -1,4 +1,4 @@
-//! Stores items that have killed two receivers, for later analysis: one JSON line for each in `<data>/quarantine/<instance>.jsonl`.
+//! Stores items that have crashed a receiver twice, for later analysis: one JSON line for each in `<data>/quarantine/<instance>.jsonl`.
 //!
 //! The line is on disk before the owner of the item is informed, and so before the item is refused. It is written on a separate thread, so that a
 //! slow disk delays only the refusal.
@@ -16,7 +16,7 @@ use crate::sender::Poisoned;
 /// Maximum size of the file. Later items are only logged and counted. Unit: bytes.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
-/// Quarantine file of one instance. It is created with the first line, and opened for each line, because there are hardly any. Clones share it.
+/// Quarantine file of one instance. It is created at the first write and reopened for each line, because writes are rare. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Quarantine {
     path: Arc<PathBuf>,
@@ -25,7 +25,7 @@ pub struct Quarantine {
 }
 
 impl Quarantine {
-    /// Creates the value for a file below the data folder.
+    /// Creates the handle of the file for the instance `me` in the data folder.
     pub fn new(data: &Path, me: InstanceName) -> Self {
         Self { path: Arc::new(data.join("quarantine").join(format!("{me}.jsonl"))), writing: Arc::default() }
     }

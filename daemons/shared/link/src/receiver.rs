@@ -37,8 +37,8 @@ pub use crate::inbox::Received as Delivery;
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of reports that wait for the socket. Each contains the current state, so a few are enough.
 const REPORT_QUEUE: usize = 2;
-/// Maximum delay of a report about settled items, if no sender waits for it. Later items join the report, so that a quiet link does not send a report
-/// for each. The delay is short compared with a drain and a move of buckets, which wait for the last reports.
+/// Maximum delay of a report about settled items, if the sender is not waiting for it. The delay lets one report cover several items.
+/// It must be short, because a drain and a move of buckets wait for the last reports.
 const OUTCOMES_WITHIN: Duration = Duration::from_millis(5);
 /// Pause before [`Handler::has_room`] is called again.
 const ROOM_CHECK: Duration = Duration::from_millis(1);
@@ -49,17 +49,17 @@ const RECEIPTS_WITHIN: Duration = Duration::from_millis(50);
 pub trait Handler: Send + Sync + 'static {
     /// Handles the new items of one batch, in order.
     fn deliver(&self, peer: &Peer, items: Vec<Delivery>);
-    /// False while too much of this sender waits in this process. Then its stream is not read. The wait must not depend on another link
-    /// (`docs/links-and-moves.md` §6).
+    /// Backpressure: while this returns false, the stream of this sender is not read.
+    /// The result must not depend on the progress of another link (`docs/links-and-moves.md` §6).
     fn has_room(&self, peer: &Peer) -> bool {
         let _ = peer;
         true
     }
-    /// Handles a change of a sender.
+    /// Called when a sender connects, disconnects or is gone.
     fn peer(&self, peer: &Peer, event: PeerEvent);
 }
 
-/// Change of a sender.
+/// Change of a sender's connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerEvent {
     /// Its stream is open.
@@ -151,7 +151,7 @@ impl Peer {
         }
     }
 
-    /// Like [`Peer::settle`], but reports that nothing was done. A task that waits at the sender gets an error.
+    /// Like [`Peer::settle`], but reports the item as failed. A task that waits for it at the sender gets an error.
     pub fn fail(&self, position: Position) {
         if position == 0 {
             return;
@@ -181,10 +181,10 @@ struct ServerInner {
     me: String,
     incarnation: Incarnation,
     handler: Arc<dyn Handler>,
-    /// End of the previous run.
+    /// How the previous run of this process ended.
     past: Past,
     peers: Mutex<HashMap<Name, Peer>>,
-    /// Node table, which decides about senders on other nodes.
+    /// Node table. It decides which senders on other nodes may connect.
     table: std::sync::OnceLock<TableWatch>,
     /// Cancelled when no more items are accepted.
     closing: CancellationToken,
@@ -203,7 +203,7 @@ impl LinkServer {
         Self::after(me, incarnation, handler, Past::Unknown)
     }
 
-    /// Like [`LinkServer::new`], with the end of the previous run. Senders are informed, so that they blame the right item.
+    /// Like [`LinkServer::new`], with the way in which the previous run ended. Senders are informed, so that they blame the right item for a crash.
     pub fn after(me: InstanceName, incarnation: Incarnation, handler: Arc<dyn Handler>, past: Past) -> Self {
         let peers = Mutex::default();
         let closing = CancellationToken::new();
@@ -268,8 +268,8 @@ impl LinkServer {
         }
     }
 
-    /// Sends the last reports, ends all streams, and waits until the senders have read them, at most `within`. The next run of this process would get
-    /// settled items again if the senders did not know about them.
+    /// Sends the last reports, ends all streams, and waits up to `within` until the senders have read them.
+    /// Without these reports, the senders would send settled items again to the next run of this process.
     pub async fn close(&self, within: Duration) {
         self.inner.closing.cancel();
         self.inner.streams.close();
@@ -282,13 +282,13 @@ impl LinkServer {
     fn admit(&self, hello: &pb::Hello) -> io::Result<Admitted> {
         let inner = &self.inner;
         if inner.closing.is_cancelled() {
-            return Err(io::Error::other(format!("this life of {} ends", inner.me)));
+            return Err(io::Error::other(format!("{} is shutting down", inner.me)));
         }
         if hello.receiver != inner.me || hello.receiver_incarnation != inner.incarnation {
-            return Err(io::Error::other(format!("this is {} in another life", inner.me)));
+            return Err(io::Error::other(format!("this is another incarnation of {}", inner.me)));
         }
-        let name: InstanceName = hello.sender.parse().map_err(|_| io::Error::other("sender is no instance name"))?;
-        let node = u16::try_from(hello.node).map_err(|_| io::Error::other("sender is on no node"))?;
+        let name: InstanceName = hello.sender.parse().map_err(|_| io::Error::other("invalid instance name of sender"))?;
+        let node = u16::try_from(hello.node).map_err(|_| io::Error::other("invalid node id of sender"))?;
         let mut peers = inner.peers.lock();
         // The peers are locked, so a table that arrives now is applied afterwards.
         if !self.is_up(Place::new(NodeId(node), name.slot), name.daemon, hello.sender_incarnation) {
@@ -440,7 +440,7 @@ async fn serve_stream(
         }
     }
     drop(down);
-    // The sender closes its direction when it has read everything. Items that it still sends are not accepted, so the next run gets them.
+    // Wait until the sender has read everything and closes its side. Items that still arrive are ignored; the sender repeats them to the next run.
     while up.message().await?.is_some() {}
     Ok(())
 }

@@ -223,8 +223,8 @@ impl<'a> Stored<'a> {
     }
 }
 
-/// Encodes a message whose payload a hook has changed. `sent` is the [`hash_payload`] of the original payload, by which a repeated message is
-/// recognised. It follows the message, and needs a cluster with features 3 (`docs/storage.md` §6).
+/// Encodes a message whose payload a hook has changed. `sent` is the [`hash_payload`] of the original payload, which is needed to recognise a
+/// duplicate. The hash is appended to the message, and requires feature level 3 (`docs/storage.md` §6).
 ///
 /// [`hash_payload`]: wk_types::hash::hash_payload
 pub fn encode_changed(message: &Message<'_>, sent: Option<u64>) -> Bytes {
@@ -242,15 +242,15 @@ pub fn sent_payload(message: &Message<'_>, encoded: &[u8]) -> Option<u64> {
     encoded.get(message.encoded_len()..)?.first_chunk().map(|sent| u64::from_le_bytes(*sent))
 }
 
-/// Last edit of a message. Its [`EDITED_BYTES`] follow the hash of the original payload, which every edited message has. Needs a cluster with features
-/// 6 (`docs/storage.md` §6).
+/// Last edit of a message. An edited message is encoded as the message, the hash of its original payload, and this struct ([`EDITED_BYTES`]).
+/// Requires feature level 6 (`docs/storage.md` §6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Edited {
     /// Number of edits, at least 1.
     pub version: u32,
-    /// Time of the edit. It is different for each message of a channel, and grows with each edit. Unit: ms since 1970.
+    /// Time of the edit. It is unique within a channel, and increases with each edit. Unit: ms since 1970.
     pub time_ms: i64,
-    /// Hash of the request, by which a repeated one is recognised.
+    /// Hash of the edit request, to recognise a repeated request.
     pub request: u64,
 }
 
@@ -258,14 +258,14 @@ pub struct Edited {
 pub const EDITED_BYTES: usize = 4 + 8 + 8;
 
 impl Edited {
-    /// Appends the edit to an encoded message with the hash of its original payload.
+    /// Appends the edit. `out` must already contain the encoded message and the hash of its original payload.
     pub fn encode(&self, out: &mut BytesMut) {
         out.put_u32_le(self.version);
         out.put_i64_le(self.time_ms);
         out.put_u64_le(self.request);
     }
 
-    /// Decodes the last edit. `behind`: the bytes behind a message.
+    /// Decodes the last edit from the bytes that follow an encoded message. `None`: the message was not edited.
     pub fn read(behind: &[u8]) -> Option<Self> {
         let mut r = Reader::new(behind.get(SENT_BYTES..)?);
         Some(Self { version: r.u32("version").ok()?, time_ms: r.i64("time").ok()?, request: r.u64("request").ok()? })

@@ -52,7 +52,7 @@ pub struct Outgoing {
     pub keep: Keep,
 }
 
-/// Relation between the current run of the receiver and the previous one.
+/// Whether the receiver has restarted since the previous stream, and why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Meets {
     /// The same run as on the previous stream.
@@ -63,13 +63,13 @@ pub enum Meets {
     AfterDeath(Option<Position>),
 }
 
-/// Number of items that can be in flight before a batch asks for a report. More items mean that the link is busy. Then reports are needed, because
-/// the credit decides how many items are collected for one batch.
+/// A batch asks for a report only when at least this many items are in flight. A quiet link then needs few reports.
+/// On a busy link the reports return the credit, which determines how many items are collected into one batch.
 const UNASKED_ITEMS: usize = 8;
 /// Size of the items that can be in flight before a batch asks for a report, see [`UNASKED_ITEMS`]. Unit: bytes.
 const UNASKED_BYTES: usize = 16 << 10;
 
-/// Waiting items with RECVACKs are sent at once when there are this many.
+/// RECVACK items wait briefly for further items, unless this many of them are waiting.
 const TOGETHER: usize = 16;
 
 /// Notification for the owner when an entry is done.
@@ -196,8 +196,8 @@ impl Ring {
         self.end() - 1
     }
 
-    /// Removes the items for the owners of buckets, in order, because the receiver will not return. The last value tells whether an item may have
-    /// been seen.
+    /// Removes the routed items (those for the owner of a bucket) in order, because the receiver will not return.
+    /// The flag of each item is true if a receiver may have seen it.
     pub fn take_back(&mut self) -> Vec<(Outgoing, Then, bool)> {
         let mut back = Vec::new();
         for position in self.base..self.end() {
@@ -217,7 +217,7 @@ impl Ring {
         Some((item, self.finish(position)))
     }
 
-    /// Removes unsent items of kinds that the current receiver does not support, because no later run of its release will support them.
+    /// Removes unsent items whose kind the receiver does not support. Waiting would not help, because a restart runs the same release.
     pub fn leave_out(&mut self, known: Kinds) -> Vec<(Outgoing, Then)> {
         let mut left: Vec<Position> = (self.next..self.end()).collect();
         left.retain(|position| self.entry(*position).is_some_and(|entry| !known.has(entry.kind)));
@@ -262,7 +262,7 @@ impl Ring {
     }
 
     /// Begins a stream. `received` is the highest position that this run of the receiver has. Items that an earlier run had not settled are sent
-    /// again. Returns the item that has killed several receivers, which leaves the ring.
+    /// again. If an item has crashed the receiver repeatedly, it is removed from the ring and returned.
     pub fn on_stream(&mut self, received: Position, meets: Meets) -> Option<PoisonedItem> {
         self.in_flight.clear();
         self.unasked_bytes = 0;
@@ -302,8 +302,8 @@ impl Ring {
         self.in_flight.len() < self.window.batches && self.next < self.end()
     }
 
-    /// Returns the next batch, if an item waits and fewer than two batches are in flight. Suspects are sent in small groups, each after the one
-    /// before is settled.
+    /// Returns the next batch, if an item waits and there is credit.
+    /// Items suspected of crashing the receiver are sent in small groups, each after the previous group is settled.
     pub fn next_batch(&mut self) -> Option<Batch> {
         if self.in_flight.len() >= self.window.batches {
             return None;

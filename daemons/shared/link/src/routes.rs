@@ -1,7 +1,9 @@
 //! Routes of a pool: the owner of each bucket, and the items that wait while buckets move. A state machine without I/O.
 //!
-//! States of a bucket during a move (`docs/links-and-moves.md` §8): *open* at its owner → *held*: new items wait here, and the old owner settles the
-//! earlier ones → *open* at the next owner, which gets the waiting items in order. Before the first table every bucket is held.
+//! States of a bucket during a move (`docs/links-and-moves.md` §8):
+//! 1. *open*: items go to the old owner.
+//! 2. *held*: new items wait here while the old owner settles the earlier ones. Before the first table every bucket is held.
+//! 3. *open* again: the waiting items go to the new owner, in order.
 //!
 //! INVARIANT: an item never overtakes an earlier one of its bucket, whichever process owns the bucket.
 
@@ -49,7 +51,7 @@ pub enum Word {
     Void,
 }
 
-/// An item that waits for an owner. The last value is true when a previous owner may have seen it.
+/// An item that waits for an owner. The flag is true when a previous owner may have seen it.
 pub(crate) type Waiting = (Outgoing, Then, bool);
 
 impl Routes<Waiting> {
@@ -110,8 +112,8 @@ impl<T> Routes<T> {
         self.owners.get(usize::from(bucket.index())).copied().flatten()
     }
 
-    /// Returns the validity of an answer from `place` about keys of this bucket. Before the first table it is valid: it answers an item of the
-    /// previous program of this process.
+    /// Returns the validity of an answer from `place` about keys of this bucket.
+    /// Before the first table every answer is valid, because it can only be for an item that was sent before a handover.
     pub(crate) fn word(&self, place: Place, bucket: Bucket) -> Word {
         match self.known {
             true if self.owner(bucket) != Some(place) => Word::Void,

@@ -1,4 +1,4 @@
-//! Sending ends of all links to one kind of daemon: routes by bucket, and a stream task for each receiver (`stream`).
+//! Sending ends of all links to one kind of daemon. Items are routed by bucket, and each receiver has its own task (module `stream`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,15 +26,14 @@ mod stream;
 pub use handover::Left;
 use stream::Met;
 
-/// Usual size of the items in a full ring. Unit: bytes.
+/// Default size limit of the items in a ring. Unit: bytes.
 const RING_BYTES: usize = 64 << 20;
 
 /// Items that a new run of a receiver must get before the items of the ring.
 pub trait Preamble: Send + Sync {
     /// Returns the items for the receiver at this place, in order. Called when its stream is open, before anything else is sent.
     fn items(&self, to: Place) -> Vec<(Kind, Bucket, Bytes)>;
-    /// Returns the items that a next owner must get before it owns the buckets that move to it. Called when no items for these buckets are sent any
-    /// more.
+    /// Returns the items that a new owner needs before buckets move to it. Called after the sending of items for these buckets has stopped.
     fn moving(&self, to: Place) -> Vec<(Kind, Bucket, Bytes)> {
         let _ = to;
         Vec::new()
@@ -45,7 +44,7 @@ pub trait Preamble: Send + Sync {
 pub type OnDone = Arc<dyn Fn(&[u64]) + Send + Sync>;
 /// Callback for items that will never be done.
 pub type OnLost = Arc<dyn Fn(Vec<Lost>) + Send + Sync>;
-/// Callback for items that have killed two receivers.
+/// Callback for items that have crashed a receiver twice.
 pub type OnPoison = Arc<dyn Fn(Poisoned) + Send + Sync>;
 
 /// Preamble and callbacks of the owner of the links.
@@ -58,9 +57,9 @@ pub struct LinkHooks {
     /// Called for items that will never be done: they were meant for one receiver that will not return, or it does not support their kind. Without
     /// this callback, [`LinkHooks::on_done`] is called for them.
     pub on_lost: Option<OnLost>,
-    /// Storage for items that have killed two receivers. `None`: they are not stored.
+    /// Storage for items that have crashed a receiver twice. `None`: they are not stored.
     pub quarantine: Option<Quarantine>,
-    /// Called for these items after they were stored. They are now refused.
+    /// Called for each item that has crashed a receiver twice, after it was stored. The item is not sent again.
     pub on_poison: OnPoison,
 }
 
@@ -70,7 +69,7 @@ impl std::fmt::Debug for LinkHooks {
     }
 }
 
-/// An item that was removed from its ring because it has killed two receivers.
+/// An item that was removed from its ring because it has crashed a receiver twice.
 #[derive(Debug)]
 pub struct Poisoned {
     /// Slot of the receiver.
@@ -103,9 +102,9 @@ pub struct Lost {
 /// Location of a pushed item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ticket {
-    /// Number of the receiver's place. On this node it is the slot.
+    /// Place of the receiver, as a number. For a receiver on this node it equals the slot.
     pub slot: u16,
-    /// Position on the link to it.
+    /// Position of the item on the link to that receiver.
     pub position: Position,
 }
 
@@ -153,13 +152,13 @@ struct Shared {
     hooks: LinkHooks,
     tasks: TaskTracker,
     stop: CancellationToken,
-    /// True while buckets are held. Then every finished item is announced by `freed`.
+    /// True while buckets move. During that time `freed` is notified of every finished item.
     moving: AtomicBool,
     /// Notified when an item is done while buckets are held.
     freed: Notify,
     /// Kinds that all receivers support, as [`Kinds::bits`]. 0 until each has announced its kinds.
     known: AtomicU64,
-    /// [`wk_rpc::Table::among`], as a number.
+    /// Cached result of [`wk_rpc::Table::among`], as a number.
     among: AtomicU16,
 }
 
@@ -238,7 +237,7 @@ impl LinkSet {
         routing.links.values().filter(|link| link.ring.lock().may_send()).for_each(|link| link.wake.notify_one());
     }
 
-    /// Like [`LinkSet::push`], but returns a receiver. It completes when the item is done, and fails when the item can never be done.
+    /// Like [`LinkSet::push`], but returns a oneshot channel. It completes when the item is done, and fails when the item can never be done.
     pub fn push_owner_wait(&self, item: Outgoing) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
         self.push_owner(item, Then::Waiter(sender), Link::push_routed);
@@ -278,8 +277,8 @@ impl LinkSet {
         self.push_then(place, item, then)
     }
 
-    /// Sends an item to the process at a place and returns a receiver. It completes when the item is done or the process will not return. It fails
-    /// when the process does not support this kind of item.
+    /// Sends an item to the process at a place and returns a oneshot channel.
+    /// The channel completes when the item is done or the process will not return. It fails when the process does not support this kind of item.
     pub fn push_wait(&self, place: Place, item: Outgoing) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
         self.push_then(place, item, Then::Waiter(sender));
@@ -290,7 +289,7 @@ impl LinkSet {
         let link = self.shared.link(place);
         let ticket = link.push(item, then);
         if link.gone.load(Ordering::Relaxed) {
-            // For example, a gateway whose node is down. No later table would remove the item.
+            // The receiver is gone, for example a gateway whose node is down. Remove the item now, because no later table would.
             let left = link.clear_if_gone();
             self.shared.tell_lost(link.lost(left).collect());
         }
@@ -373,7 +372,7 @@ impl LinkSet {
 
 impl Link {
     fn is_full(&self, config: &LinkSetConfig) -> bool {
-        // A slow network is found by items that wait in the ring for 20 s (`behind`), so the ring must have room for them.
+        // `Behind` detects a slow network only after items have waited in the ring for 20 s, so a ring to another node needs room for them.
         let bytes_max = if self.place.is_here() { config.ring_bytes } else { config.ring_bytes.max(RING_BYTES) };
         let ring = self.ring.lock();
         ring.len() >= config.ring_items || ring.bytes() >= bytes_max
@@ -385,7 +384,7 @@ impl Link {
         Ticket { slot: self.place.number(), position }
     }
 
-    /// Removes all items, unless the receiver has returned. Then the ring may have new items, and the receiver gets all of them.
+    /// Removes all items if the receiver is still gone. If it has returned meanwhile, the items stay and are sent to it.
     fn clear_if_gone(&self) -> Vec<(Outgoing, Then)> {
         let mut ring = self.ring.lock();
         if self.gone.load(Ordering::Relaxed) { ring.clear() } else { Vec::new() }
@@ -445,7 +444,7 @@ impl Shared {
 
     /// Stores the kinds that a receiver has announced.
     fn heard_of(&self, link: &Link, known: Kinds) {
-        // Written while the routes are locked, so that the last value is that of the last process.
+        // Write under the routing lock, so that concurrent updates cannot leave an outdated value.
         let routing = self.routing.write();
         link.known.store(known.bits(), Ordering::Relaxed);
         self.set_known(&routing);

@@ -1,10 +1,10 @@
-//! Simulation of several nodes in one thread with a simulated clock. It tests what happens to messages when nodes die, hang or lose their network,
-//! and when another node begins to serve.
+//! Simulation of several nodes in one thread with a simulated clock.
+//! It tests what happens to messages when nodes die, hang or lose their network, and when the home node (the node that serves the cluster) changes.
 //!
-//! The deciding parts of the links are real: merged tables, routes, rings, inboxes, gateways. The others are models, as simple as the promises allow:
-//! the network ([`world`]), the log ([`log`]), the cluster daemons ([`cluster`]), and the work of the processes ([`work`]).
+//! The state machines of the links are the real ones: merged tables, routes, rings, inboxes, gateways. Everything else is a minimal model: the
+//! network ([`world`]), the log ([`log`]), the cluster daemons ([`cluster`]), and the work of the processes ([`work`]).
 //!
-//! Each [`Protection`] can be switched off. Then some run must break a promise, which proves that the simulation detects it.
+//! Each [`Protection`] can be switched off. Then at least one run must violate a guarantee, which proves that the simulation can detect violations.
 
 mod cluster;
 mod log;
@@ -14,12 +14,12 @@ mod world;
 
 use world::World;
 
-/// Mechanism that keeps a promise when another node begins to serve.
+/// Mechanism that preserves a guarantee when the home node changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Protection {
     /// The next owner of a user is informed of a login that the previous owner has answered.
     Heard,
-    /// A gateway restarts when the others have continued without its clients, which have missed messages.
+    /// A gateway restarts when the cluster has dropped its sessions, because its clients have missed messages.
     GivenUp,
 }
 

@@ -1,6 +1,6 @@
 //! Answers to questions of channel workers.
 //!
-//! A question is settled only when its worker has the answer. If the answering process dies before, its next run gets the question again.
+//! A question is settled only when its worker has received the answer. If the answering process dies first, its next run gets the question again.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -65,7 +65,7 @@ impl Verdicts {
         self.send(channels, asker, Kind::Verdict, &verdict);
     }
 
-    /// Answers a [`Pull`] in the same way.
+    /// Like [`Verdicts::tell`], for a [`Pull`].
     pub fn tell_found(&self, channels: &LinkSet, asker: Asker, found: Found) {
         let pulled = Pulled { worker: asker.worker.incarnation(), number: asker.number, found };
         self.send(channels, asker, Kind::Pulled, &pulled);

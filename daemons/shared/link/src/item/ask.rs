@@ -1,4 +1,4 @@
-//! Questions of channel workers to hooks, before a message is stored or delivered.
+//! Items with which a channel worker asks a hook (a backend or a plugin) about a message, before it is stored or delivered.
 
 use bytes::{BufMut, BytesMut};
 use wk_types::{ChannelType, ConnId, DeviceFlag, DeviceLevel, Incarnation, Reason};
@@ -11,7 +11,7 @@ use crate::record::Message;
 /// Asks whether a message may be sent. Settled when the worker has the [`Verdict`], see [`crate::verdicts`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ask<'a> {
-    /// Number of the question. It grows with each question of one run of the worker.
+    /// Number of the question. It increases with each question within one run of the worker.
     pub number: u64,
     /// Deadline, in monotonic ms of the node. After it the worker continues without an answer.
     pub until_ms: u64,
@@ -23,11 +23,11 @@ pub struct Ask<'a> {
     pub channel_type: ChannelType,
     /// Channel as the sender named it, without the command suffix.
     pub channel_id: &'a str,
-    /// The message, with the payload as the previous hook has left it.
+    /// The message, including any change that an earlier hook made to the payload.
     pub message: Message<'a>,
 }
 
-/// Device of a connection. Only questions to plugins have it.
+/// Device of a connection. It is only filled in for questions to plugins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Device<'a> {
     /// Device class.
@@ -56,7 +56,7 @@ pub enum Answer<'a> {
 /// Answer to an [`Ask`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Verdict<'a> {
-    /// Run of the worker that asked. A later run ignores the answer.
+    /// Incarnation of the worker that asked. After a restart, the worker ignores the answer.
     pub worker: Incarnation,
     /// [`Ask::number`].
     pub number: u64,

@@ -51,7 +51,7 @@ pub struct Session<'a> {
     pub encrypted: bool,
     /// True for a JSON-RPC client that uses keys in `snake_case`.
     pub snake_case: bool,
-    /// True when the user has shown a valid token. UNTIL 0.4: always false from a gateway that does not know this field.
+    /// True when the user logged in with a valid token. UNTIL 0.4: always false from a gateway that does not know this field.
     pub proven: bool,
     /// Device class.
     pub device_flag: DeviceFlag,
@@ -59,7 +59,7 @@ pub struct Session<'a> {
     pub device_level: DeviceLevel,
     /// AES-128 key.
     pub aes_key: [u8; 16],
-    /// AES-CBC initial vector (the salt).
+    /// AES-CBC initialisation vector (the salt).
     pub aes_iv: [u8; 16],
     /// Time of the login, in monotonic ms of the node.
     pub since_ms: u64,
@@ -150,13 +150,13 @@ pub struct Connack<'a> {
     pub time_diff_ms: i64,
     /// AES-128 key; zero without encryption.
     pub aes_key: [u8; 16],
-    /// AES-CBC initial vector; zero without encryption.
+    /// AES-CBC initialisation vector; zero without encryption.
     pub aes_iv: [u8; 16],
     /// Public key of the server in base64, or empty.
     pub server_key: &'a str,
     /// Salt of 16 characters, or empty.
     pub salt: &'a str,
-    /// True when the user has shown a valid token. UNTIL 0.4: missing from a worker that does not know this field, and then false.
+    /// True when the user logged in with a valid token. UNTIL 0.4: a worker of an earlier release omits this field, which then reads as false.
     pub proven: bool,
 }
 

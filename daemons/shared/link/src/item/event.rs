@@ -10,10 +10,10 @@ use crate::codec::{DecodeError, Reader};
 /// An event that a backend sent. Settled when all its changes are saved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Event<'a> {
-    /// Number of the event. It grows with each event of one run of the api, in the order of the items. A new owner of the channel uses it to find
-    /// what the previous owner has saved.
+    /// Number of the event. It increases with each event within one run of the api daemon.
+    /// A new owner of the channel uses it to find which events the previous owner has already saved.
     pub number: u64,
-    /// Hash of the backend's request. It is the same when a request is repeated because an api died.
+    /// Hash of the backend's request. It identifies a request that the backend repeats after the api daemon died.
     pub digest: u64,
     /// Time of acceptance, in monotonic ms of the node.
     pub accepted_ms: u64,
@@ -52,7 +52,7 @@ body!(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Refused {
-    /// The key has ended.
+    /// The state with this key has already been closed.
     Closed = 1,
     /// The stream belongs to another channel.
     OtherChannel = 2,
@@ -72,7 +72,7 @@ impl Refused {
     const ALL: [Self; 7] = [Self::Closed, Self::OtherChannel, Self::TooLarge, Self::TooManyKeys, Self::Busy, Self::DiskFull, Self::Failed];
 }
 
-/// Result of an [`Event`], for the HTTP request that waits. It is not kept for a later run of the api, whose requests have ended.
+/// Result of an [`Event`], for the waiting HTTP request. It is not sent again after a restart of the api daemon, because the request has ended then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventDone<'a> {
     /// Run of the api that sent the event.
@@ -106,7 +106,7 @@ impl Body<'_> for Option<Refused> {
 
 body!(EventDone<'a>: api, number, refused, seq, status, id, from_uid);
 
-/// An EVENT for the receivers that a push worker owns. It is not kept for a retry: a client that misses it reads the result with the message.
+/// An EVENT for the receivers that a push worker owns. It is not retried: a client that misses it gets the final state when it reads the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventOut<'a> {
     /// Time according to the backend. Unit: ms since 1970.
@@ -123,13 +123,13 @@ pub struct EventOut<'a> {
 
 body!(EventOut<'a>: occurred_at_ms, id, kind, data, ..receivers);
 
-/// News that a stored message was edited. It is not kept for a retry: clients also ask for edits when a chat is opened.
+/// Notice that a stored message was edited. It is not retried, because clients also ask for edits when a chat is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EditNotice<'a> {
     /// Time of the edit. Unit: ms since 1970.
     pub updated_at_ms: i64,
-    /// Id of the message. 0 in channels with many members, and for the end of a stream in a group, so that not all clients read their conversation
-    /// lists again.
+    /// Id of the message. It is 0 in channels with many members, and for the end of a stream in a group.
+    /// This keeps all clients from reloading their conversation lists at once.
     pub message_id: MessageId,
     /// Sequence of the message.
     pub message_seq: MessageSeq,
@@ -139,7 +139,7 @@ pub struct EditNotice<'a> {
     pub channel_type: ChannelType,
     /// Internal channel id.
     pub channel_id: &'a str,
-    /// Receivers. None on the way to the channel worker, which adds them.
+    /// Receivers. Empty when the api daemon sends the item; the channel worker fills them in.
     pub receivers: Receivers<'a>,
 }
 

@@ -1,4 +1,4 @@
-//! Frames for clients, and their RECVACKs. One item serves many connections.
+//! Items that carry frames to clients, and RECVACKs from clients. One item can cover many connections.
 
 use bytes::{BufMut, BytesMut};
 use wk_types::{ConnId, MessageId, MessageSeq};

@@ -52,7 +52,7 @@ body!(
 /// Answer to a [`Send`], or to a [`ChannelSend`] of the api. The gateway already has the other fields of the client's answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sendack {
-    /// Message id assigned by the gateway or api. They find the waiting request by it.
+    /// Message id that the gateway or api daemon assigned. It identifies the waiting request.
     pub message_id: MessageId,
     /// Message id for the client. For a duplicate it is the id of the first message.
     pub stored_id: MessageId,
@@ -88,8 +88,8 @@ impl<'a> Body<'a> for ApiSendack {
     }
 }
 
-/// Earlier form of [`Sendack`]. UNTIL 0.4: remove it with its kind. A worker of an earlier release sends it until all gateways have announced their
-/// kinds.
+/// Earlier form of [`Sendack`]. UNTIL 0.4: remove it with its kind.
+/// A worker of an earlier release sends it until all gateways have announced which kinds of items they support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LongSendack<'a> {
     /// Connection of the sender.
@@ -174,7 +174,7 @@ pub struct DeviceSend<'a> {
 
 body!(DeviceSend<'a>: send, device);
 
-/// Permissions or lists of (uid, type 1) have changed, so cached permissions of this user are invalid.
+/// The permissions or lists of a user's person channel (type 1) have changed, so the cached permissions of this user are invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PersonRulesChanged<'a> {
     /// User whose permissions have changed.

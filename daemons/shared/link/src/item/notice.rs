@@ -20,13 +20,14 @@ pub struct Offline<'a> {
     pub channel_id: &'a str,
     /// The message.
     pub message: Message<'a>,
-    /// Offline receivers. Other items about the same message may have more.
+    /// Offline receivers. The list may be split over several items about the same message.
     pub receivers: Receivers<'a>,
 }
 
 body!(Offline<'a>: message_seq, timestamp_s, channel_type, channel_id, message, ..receivers);
 
-/// Users for whom plugins answer while they are offline. Every push worker gets it at its start and after each change.
+/// List of the users that are bound to a plugin, which answers for them while they are offline.
+/// Sent to every push worker at its start and after each change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bound<'a> {
     /// True: the list replaces all earlier ones. False: it is added to them.
@@ -50,7 +51,7 @@ pub struct Online<'a> {
     pub same_flag: u32,
     /// Number of all connections of the user, after the change.
     pub total: u32,
-    /// Earlier items of the same sender are in the spool, up to this time; 0: none. Unit: ms since 1970.
+    /// If not 0, earlier items of this sender are waiting in the spool (the durable queue), and this is the time of the newest. Unit: ms since 1970.
     pub behind_ms: u64,
     /// User.
     pub uid: &'a str,

@@ -1,4 +1,4 @@
-//! Questions for channel data that a backend has (`docs/protocol/webhooks.md` §6).
+//! Items with which a channel worker requests channel data from a backend (`docs/protocol/webhooks.md` §6).
 
 use bytes::{BufMut, BytesMut};
 use wk_types::{ChannelType, Incarnation};
@@ -10,7 +10,7 @@ use crate::codec::{DecodeError, Reader};
 /// Asks for the data of a channel. Settled when the worker has the [`Pulled`], see [`crate::verdicts`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pull<'a> {
-    /// Number of the question. It grows with each question of one run of the worker.
+    /// Number of the question. It increases with each question within one run of the worker.
     pub number: u64,
     /// Channel type.
     pub channel_type: ChannelType,

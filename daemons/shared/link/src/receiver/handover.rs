@@ -13,7 +13,7 @@ impl LinkServer {
         self.inner.peers.lock().values().map(Peer::pack).collect()
     }
 
-    /// Continues with the senders of the previous program. No item is received twice.
+    /// Adds the senders that were restored from the previous program, so that no item is received twice.
     #[must_use]
     pub fn knowing(self, peers: Vec<Peer>) -> Self {
         self.inner.peers.lock().extend(peers.into_iter().map(|peer| ((peer.inner.node, peer.inner.name), peer)));

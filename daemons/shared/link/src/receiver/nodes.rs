@@ -1,7 +1,7 @@
-//! Senders on other nodes. They are accepted while the node table has their current run.
+//! Senders on other nodes. A sender is accepted only while the node table lists its current incarnation.
 //!
-//! A sender that leaves the table is gone, with its items and connections. When it returns to the table, it sends its preamble again. A sender that
-//! connects before it is in the table is refused and retries: its first items may need answers, for which there would be no route.
+//! When a sender leaves the table, its items and connections are dropped. When it returns, it sends its preamble again.
+//! A sender that connects before it is in the table is refused and retries, because answers to its items could not be routed yet.
 
 use wk_rpc::{Table, TableWatch};
 use wk_types::{Daemon, Incarnation, Place};

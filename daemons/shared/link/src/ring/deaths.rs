@@ -1,4 +1,4 @@
-//! Finds the item that kills receivers. Items that were in flight at the deaths are suspects, until the faulty one is alone.
+//! Finds the item that crashes a receiver. All items in flight at the crashes are *suspects*, which are narrowed down until one is left.
 
 use bytes::Bytes;
 use wk_types::Bucket;
@@ -6,16 +6,16 @@ use wk_types::Bucket;
 use super::{Position, Ring, Then};
 use crate::item::Kind;
 
-/// An item is judged after this many receivers have died with it (`docs/links-and-moves.md` §2). If the last receiver was handling the item when it
-/// died, the item is refused.
+/// Number of crashes with the same item in flight after which the item is examined (`docs/links-and-moves.md` §2).
+/// If the receiver was handling this item at the last crash, the item is refused.
 ///
-/// If that is not known, all items that were in flight at every death are isolated. First [`SUSPECTS_TOGETHER`] are sent at a time, and after one
-/// more death a single one. An item that was in flight alone when another receiver died is refused. All others are innocent.
+/// If it is unknown which item was being handled, the suspects are sent in groups of [`SUSPECTS_TOGETHER`], and after one more crash one by one.
+/// An item that was the only one in flight at a further crash is refused. All others are delivered normally.
 pub const DEATHS_MAX: u8 = 2;
 /// Number of suspects that are sent together. Each group waits until the one before is settled.
 pub(super) const SUSPECTS_TOGETHER: usize = 32;
 
-/// An item that has killed two receivers.
+/// An item that has crashed a receiver at least twice.
 #[derive(Debug)]
 pub struct PoisonedItem {
     /// Kind of the item.
@@ -31,7 +31,7 @@ pub struct PoisonedItem {
 impl Ring {
     /// Counts the death of a receiver for all items in flight. Returns the faulty item, if it is known.
     pub(super) fn count_deaths(&mut self, handling: Option<Position>) -> Option<PoisonedItem> {
-        // The receiver may have had every item that was sent: it can die of an item before it confirms it.
+        // Count every item that was sent, not only the confirmed ones: the receiver can crash on an item before it confirms it.
         let sent = self.received.max(self.next.saturating_sub(1)).min(self.end().saturating_sub(1));
         let mut held = 0_usize;
         let mut worst = 0;

@@ -1,4 +1,4 @@
-//! State of a ring for a handover to another program. All fields are named, so that the compiler asks for a decision about each new field.
+//! State of a ring for a handover to another program. The patterns list every field, so that adding a field causes a compile error here.
 
 use std::collections::VecDeque;
 
@@ -59,15 +59,15 @@ impl Ring {
     }
 }
 
-/// UNTIL 0.4: packs each RECVACK as an item of its own. When an upgrade is taken back, the next program does not know [`Kind::Receipts`], and would
-/// refuse the whole state.
+/// UNTIL 0.4: packs each RECVACK as an item of its own.
+/// After a downgrade, the next program does not know [`Kind::Receipts`], and would refuse the whole state.
 fn split_receipts(mut items: Vec<pb::ItemState>) -> Vec<pb::ItemState> {
     let (mut encoder, mut others) = (Encoder::default(), Vec::new());
     for item in items.iter_mut().filter(|item| item.kind == u32::from(Kind::Receipts as u8)) {
         let receipts = std::mem::take(&mut item.body);
         let mut bodies = Receipt::all(&receipts)
             .map(|Receipt { conn, message_id, message_seq }| encoder.encode(&Recvack { conn, message_id, message_seq, flags: 0, uid: "" }));
-        // The first one keeps the position.
+        // The first RECVACK keeps the position of the item. The others are appended.
         (item.kind, item.body) = (u32::from(Kind::Recvack as u8), bodies.next().unwrap_or_default());
         others.extend(bodies.map(|body| pb::ItemState { body, ..item.clone() }));
     }

@@ -1,4 +1,4 @@
-//! Both ends of a link together, with deaths, broken streams and lost reports.
+//! Tests both ends of a link together, with crashes, broken streams and lost reports.
 
 use std::collections::BTreeSet;
 
@@ -133,7 +133,7 @@ fn handled_at_one_death_is_not_enough_and_a_drain_is_no_death() {
     assert!(ring.on_stream(0, Meets::AfterDeath(Some(1))).is_some());
 }
 
-/// The receiver dies whenever it has `culprit`, without a note about it. Otherwise it settles its items.
+/// The receiver crashes whenever it gets `culprit`, and leaves no black box note. It settles all other items.
 #[test]
 fn a_culprit_that_nobody_names_is_isolated() {
     let (mut ring, mut inbox) = (Ring::default(), Inbox::default());
@@ -182,7 +182,7 @@ fn a_lost_report_is_told_again() {
     assert!(ring.next_batch().is_none(), "nothing is sent twice to the same receiver");
 }
 
-/// Settles an item, which is then no longer a failure.
+/// Settles an item and removes it from the set of failed items.
 fn settle(inbox: &mut Inbox, failed: &mut BTreeSet<Position>, position: Position) {
     failed.remove(&position);
     inbox.settle(position);
@@ -202,7 +202,7 @@ enum Step {
     Exchange(bool),
 }
 
-/// The ring after a handover. Waiting tasks are not part of the state; the test adds them again to count them.
+/// Returns the ring after a handover. Waiters are not part of the packed state, so the test moves them over to keep counting them.
 fn exchanged(mut ring: Ring) -> Ring {
     let state = ring.pack();
     let mut next = Ring::unpack(state.clone(), Window::default()).expect("own state");
@@ -234,7 +234,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    /// Whatever breaks: each kept item is settled by some run or refused, no run gets an item twice, each run gets its items in order, and each
+    /// Under any faults: each `UntilSettled` item is settled or refused, no run gets an item twice, each run gets its items in order, and each
     /// position has the body that was pushed. A waiter gets a success only if its item was done.
     #[test]
     fn nothing_is_lost_and_order_is_kept(steps in steps()) {
@@ -345,7 +345,7 @@ proptest! {
     }
 }
 
-/// An upgrade can be taken back while clients stay connected.
+/// A downgrade must be possible while clients stay connected.
 #[test]
 fn a_program_of_an_earlier_release_gets_each_recvack_alone() {
     let mut ring = Ring::default();
@@ -400,7 +400,7 @@ fn what_was_for_the_owner_of_a_bucket_comes_back_when_that_one_is_gone() {
     let back: Vec<_> = ring.take_back();
     assert_eq!(back.iter().map(|(item, _, seen)| (item.body[0], *seen)).collect::<Vec<_>>(), [(1, true), (3, false)]);
     assert_eq!((ring.unsettled(), ring.clear().len()), (1, 1), "what was meant for this slot alone is left");
-    // The next owner first asks for the result of items that the old owner may have handled.
+    // The next owner gets the replay flag on items that the old owner may have handled.
     let (mut ring, mut inbox) = (Ring::default(), Inbox::default());
     for (item, then, seen) in back {
         ring.push_routed(item, then, seen);

@@ -5,7 +5,7 @@ use wk_types::limits::{BATCH_ITEMS_MAX, BATCHES_IN_FLIGHT};
 /// Credit of a link: the amount that can be in flight, sent but not received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Window {
-    /// Maximum number of batches, at least 1. The few items of a quiet link do not count.
+    /// Maximum number of batches in flight, at least 1. Small batches that do not ask for a report are not counted.
     pub batches: usize,
     /// Maximum number of items in a batch, at least 1.
     pub items: usize,

@@ -1,6 +1,6 @@
 //! Detects a process on another node that does not get its items fast enough, because the network between the nodes is too slow. No I/O.
 //!
-//! Only ticks with a connection count. Items that were collected without a connection are sent soon after it returns.
+//! Only time with a connection counts, because a backlog from an outage is sent soon after the connection returns.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const BEHIND_MAX: Duration = Duration::from_secs(20);
 /// Measures how far a process is behind.
 #[derive(Debug, Default)]
 pub(super) struct Behind {
-    /// End of the ring when the measurement began. Items that waited at that time are below it.
+    /// End position of the ring when the measurement began. All items that were waiting at that time have lower positions.
     end: Position,
     /// Maximum number of waiting items since then.
     most: usize,
@@ -45,8 +45,8 @@ mod tests {
     use crate::item::Kind;
     use crate::ring::{Keep, Outgoing, Then};
 
-    /// Simulates a gateway that gets `before` items at once and `new` ones in each tick, and receives `received` in each tick. Returns the times of
-    /// the reports.
+    /// Simulates a link with a backlog of `before` items. In each tick, `new` items are added and the gateway receives `received` items.
+    /// Returns the delay of each report, in seconds.
     fn reported(before: usize, new: usize, received: u64) -> Vec<u64> {
         let mut ring = Ring::default();
         let mut behind = Behind::default();

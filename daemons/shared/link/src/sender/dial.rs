@@ -38,7 +38,7 @@ async fn greet(socket: &Path, hello: pb::Hello) -> io::Result<Opened> {
     let mut preface = [0; PREFACE.len()];
     read.read_exact(&mut preface).await?;
     if preface != PREFACE {
-        return Err(io::Error::other("the receiver is no link server"));
+        return Err(io::Error::other("the receiver is not a link server"));
     }
     let mut down = frames::Reader::new(read);
     match down.message().await?.and_then(|m: pb::Down| m.message) {

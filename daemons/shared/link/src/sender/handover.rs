@@ -33,8 +33,8 @@ impl Left {
 }
 
 impl LinkSet {
-    /// Returns all unfinished items, and the receivers that have their preamble. `None` while buckets move or items wait for an owner, which lasts
-    /// only a short time.
+    /// Returns the unfinished items of each link, and whether its receiver already has the preamble.
+    /// Returns `None` during the short times when buckets move or items wait for an owner.
     pub fn pack(&self) -> Option<pb::Senders> {
         let routing = self.shared.routing.read();
         let rests = routing.routes.waiting() == 0 && !self.shared.moving.load(Ordering::Relaxed);

@@ -69,7 +69,7 @@ impl Shared {
     }
 }
 
-/// Applies new tables and acknowledges their epochs: at once, or during a move when no items of the moving buckets are in flight.
+/// Applies new tables and acknowledges their epochs. During a move, the acknowledgement waits until no items of the moving buckets are in flight.
 pub(super) async fn follow_table(shared: Arc<Shared>) {
     let mut watch = shared.table.clone();
     let part = shared.table.part();

@@ -1,4 +1,5 @@
-//! Stream to one receiver: connect, preamble, batches, reports, stalls. The task serves all runs of the receiver.
+//! Task for the stream to one receiver. It connects, sends the preamble and batches, reads reports, and detects stalls.
+//! It outlives receiver restarts.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,8 +28,8 @@ const REDIAL_PAUSE: Duration = Duration::from_millis(20);
 /// Maximum number of items in one batch of a preamble.
 const PREAMBLE_ITEMS: usize = 1024;
 
-/// Items that are not urgent are sent at least this long after the last batch, so that their receiver does not wake up for each. It is far below any
-/// pause after which a message without a RECVACK is sent again.
+/// Minimum interval between a batch and the next one that has only RECVACKs, so that the receiver does not wake up for each.
+/// It is far shorter than the time after which a message without a RECVACK is sent again.
 const APART: Duration = Duration::from_millis(50);
 
 /// Keeps the connection to one receiver while the set of links exists.
@@ -83,7 +84,7 @@ async fn run_stream(shared: &Arc<Shared>, link: &Link, row: &Row, behind: &mut B
         receiver: name.to_string(),
         receiver_incarnation: row.incarnation,
         first_position: link.ring.lock().first(),
-        // UNTIL 0.4: both fields. A receiver of an earlier release looks at them.
+        // UNTIL 0.4: remove both fields. Only a receiver of an earlier release reads them.
         asks: true,
         kinds: Kinds::OURS.bits(),
         node: if link.place.is_here() { 0 } else { shared.table.get().node_id.0.into() },
@@ -105,7 +106,7 @@ async fn run_stream(shared: &Arc<Shared>, link: &Link, row: &Row, behind: &mut B
     }
     if !greeted {
         send_preamble(shared, link, known, &up).await?;
-        // The answer shows that all earlier messages have arrived. If it does not come, the next stream sends the preamble again.
+        // The pong confirms that the whole preamble has arrived. Without it, the next stream sends the preamble again.
         send(&up, pb::up::Message::Ping(pb::Ping { nonce: row.incarnation })).await?;
     }
     let mut tick = tokio::time::interval(TICK);
@@ -146,8 +147,8 @@ async fn run_stream(shared: &Arc<Shared>, link: &Link, row: &Row, behind: &mut B
     }
 }
 
-/// Reports a process that makes no progress, or a slow network to another node. The supervisor of that node checks its own processes, but it cannot
-/// see the network. The report is sent by a separate task, so that a daemon that does not answer cannot block the link.
+/// Reports a local process that makes no progress, or a slow network to another node. Stalls of remote processes are left to their own supervisor.
+/// The report is sent by a separate task, so that a daemon that does not answer cannot block the link.
 fn complain(shared: &Shared, link: &Link, incarnation: Incarnation, time: Duration) -> JoinHandle<()> {
     let table = shared.table.clone();
     let name = shared.name(link);
@@ -181,10 +182,10 @@ fn leave_out(shared: &Shared, link: &Link, known: Kinds) {
     shared.tell_lost(link.lost(left).filter(|(.., then)| !matches!(then, Then::Waiter(_))).collect());
 }
 
-/// Stores an item that has killed receivers, then informs its owner. This is a separate task, so that a slow disk cannot block the link. If this
-/// process ends in between, the process that sent the item does not know about the refusal and sends it again.
+/// Stores an item that has crashed the receiver, then informs its owner. This runs as a separate task, so that a slow disk cannot block the link.
+/// If this process ends before that, the item's original sender does not learn of the refusal and sends it again.
 fn tell_poisoned(shared: &Arc<Shared>, link: &Link, item: PoisonedItem) {
-    tracing::error!(receiver = %shared.name(link), place = %link.place, kind = ?item.kind, "receivers died of this item, it is refused");
+    tracing::error!(receiver = %shared.name(link), place = %link.place, kind = ?item.kind, "item refused: it crashes its receiver");
     let token = if let Then::Token(token) = item.then { token } else { 0 };
     let poisoned = Poisoned { slot: link.place.slot(), kind: item.kind, bucket: item.bucket, body: item.body, token };
     let hooks = shared.hooks.clone();

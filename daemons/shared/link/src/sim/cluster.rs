@@ -1,4 +1,4 @@
-//! Model of the cluster daemons: which node serves, what the others know of it, and which clients are given up.
+//! Model of the cluster daemons. They choose the home node, tell the other nodes about it, and drop ("give up") the sessions of unreachable nodes.
 
 use std::collections::BTreeMap;
 
@@ -15,15 +15,15 @@ const SILENCE: Time = 2_000 * MS;
 
 const WORKERS: [Daemon; 2] = [Daemon::Worker(Pool::User), Daemon::Worker(Pool::Channel)];
 
-/// State of the node group.
+/// State that the nodes have agreed on through raft.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Agreed {
     /// Number of changes.
     entries: u64,
     home: u16,
-    /// Grows when another node serves.
+    /// Increases each time the home node changes.
     turn: u64,
-    /// How often the others have continued without the clients of each node.
+    /// For each node, how often the cluster has given up its clients.
     losses: BTreeMap<u16, u64>,
 }
 
@@ -32,7 +32,7 @@ impl Agreed {
         self.losses.get(&node).copied().unwrap_or(0)
     }
 
-    /// Turn in which a node serves now.
+    /// Returns the current turn if `node` is the home node.
     fn turn_of(&self, node: u16) -> Option<u64> {
         (self.home == node).then_some(self.turn)
     }
@@ -48,17 +48,17 @@ struct Said {
 
 #[derive(Default)]
 pub(super) struct Node {
-    /// Grows with each start of the node.
+    /// Increases with each start of the node.
     pub(super) life: u64,
     pub(super) running: bool,
     pub(super) hangs_until: Time,
     agreed: Agreed,
     /// Turn in which the workers of this node have begun.
     serves: Option<u64>,
-    /// Losses of this node when its gateway began.
+    /// Value of `Agreed::losses` for this node when its gateway started.
     losses: u64,
     said: BTreeMap<u16, Said>,
-    /// Number of log entries that this node has applied. It does not grow before `lags_until`.
+    /// Number of log entries that this node has applied. It does not increase before `lags_until`.
     pub(super) copy: usize,
     pub(super) lags_until: Time,
     /// Answers that wait until this number of entries is applied.
@@ -66,10 +66,10 @@ pub(super) struct Node {
     pub(super) processes: BTreeMap<Daemon, Process>,
 }
 
-/// Model of the node group.
+/// Model of the raft group that manages the nodes.
 pub(super) struct Control {
     agreed: Agreed,
-    /// Nodes that are silent, and since when. `None`: the other nodes continue without its clients.
+    /// Nodes that are silent, and since when. `None`: the clients of the node have already been given up.
     silent: BTreeMap<u16, Option<Time>>,
 }
 
@@ -80,14 +80,14 @@ impl Default for Control {
 }
 
 impl Control {
-    /// Returns the node that serves.
+    /// Returns the home node.
     pub(super) fn home(&self) -> u16 {
         self.agreed.home
     }
 }
 
 impl World {
-    /// Starts a node. Its processes begin when it knows which node serves.
+    /// Starts a node. Its processes start when it learns which node is the home node.
     pub(super) fn boot(&mut self, id: u16) {
         let life = self.nodes.get(&id).map_or(1, |node| node.life + 1);
         self.nodes.insert(id, Node { life, running: true, ..Node::default() });
@@ -131,7 +131,7 @@ impl World {
         }
     }
 
-    /// Runs the node group: replaces the serving node when it is lost, and gives up the clients of other lost nodes.
+    /// One step of the raft group: gives up the clients of lost nodes, and replaces the home node if it is lost.
     pub(super) fn tick(&mut self) {
         let home = self.control.home();
         let works = |id: &u16| self.nodes.get(id).is_some_and(|node| node.running && node.hangs_until <= self.now);
@@ -158,7 +158,7 @@ impl World {
         self.changed(format!("the others continue without the clients of node {id}"));
     }
 
-    /// Lets another node serve.
+    /// Makes `next` the home node.
     pub(super) fn serve(&mut self, next: u16) {
         (self.control.agreed.home, self.control.agreed.turn) = (next, self.control.agreed.turn + 1);
         self.changed(format!("node {next} serves"));
@@ -176,7 +176,7 @@ impl World {
         self.at(home, 100, move |w| w.learn(home, agreed));
     }
 
-    /// A node receives the state of the node group. Its workers end unless they serve, and its gateway ends when its clients were given up.
+    /// Applies the agreed state at a node. Its workers run only if it is the home node, and its gateway restarts if its clients were given up.
     fn learn(&mut self, id: u16, agreed: Agreed) {
         let keeps_clients = self.without == Some(Protection::GivenUp);
         let life = self.number();
@@ -198,7 +198,8 @@ impl World {
         self.tell_state(id);
     }
 
-    /// Gives the processes of a node their table. The serving node needs all gateways whose clients were not given up, the others need its processes.
+    /// Publishes a table to the processes of a node. On the home node it lists every node whose clients were not given up.
+    /// On other nodes it lists the home node.
     fn publish(&mut self, id: u16) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let Agreed { home, turn, .. } = node.agreed;

@@ -1,4 +1,4 @@
-//! Model of the message log. The serving node leads it, and each node has a copy.
+//! Model of the message log. The home node is its leader, and each node has a copy.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +54,7 @@ impl Log {
 }
 
 impl World {
-    /// Writes an entry. A node that does not lead, or has no majority, does not answer, and the channel worker retries.
+    /// Writes an entry. If the node is not the leader or has no majority, there is no answer, and the channel worker retries.
     pub(super) fn write(&mut self, pid: Pid, number: u64, bucket: Bucket, write: Write) {
         if self.control.home() != pid.node || !self.has_majority(pid.node) || self.process(pid).is_none() {
             return;
@@ -77,7 +77,7 @@ impl World {
         self.has_copy(pid.node, needs);
     }
 
-    /// The copy of a node has reached this number of entries.
+    /// Advances the log copy of a node to `entries`, and sends the answers that were waiting for it.
     pub(super) fn has_copy(&mut self, id: u16, entries: usize) {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(&id) else { return };

@@ -18,7 +18,7 @@ use crate::receiver::counts;
 use crate::ring::{Batch, Keep, Meets, Outgoing, Position, Ring, Then};
 use crate::routes::{Routes, Waiting};
 
-/// One run of a process. The number is its incarnation.
+/// Identifies one run of a process. `life` is its incarnation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Pid {
     pub(super) node: u16,
@@ -69,7 +69,7 @@ pub(super) fn channel(number: u64) -> Bucket {
 /// A sender, as its receivers see it.
 pub(super) type Peer = (Place, Daemon, Incarnation);
 
-/// Result of an item outside the links.
+/// Effect that a process requests from the simulated world, outside the links.
 pub(super) enum Ask {
     Write(u64, Bucket, Write),
     /// The message is stored, and its client knows it.
@@ -140,7 +140,7 @@ impl Io {
         }
     }
 
-    /// Sends an item to the gateway of a connection. The token is returned when the item has arrived, or is lost with the gateway.
+    /// Sends an item to the gateway of a connection. Returns the token if the gateway is already gone, so that the caller settles it at once.
     pub(super) fn tell_gateway(&mut self, kind: Kind, say: Say, token: u64) -> Option<u64> {
         let place = say.conn.place(self.table.among());
         let item = Outgoing { bucket: Bucket::default(), kind, body: say.encode(), keep: Keep::UntilReceived };
@@ -155,7 +155,7 @@ impl Io {
         &self.links[&target].routes
     }
 
-    /// Settles an item whose answer has arrived in another way.
+    /// Settles an item at its sender, because its answer has arrived over another link.
     pub(super) fn settle_at(&mut self, target: Daemon, (place, position): (Place, Position)) {
         if let Some(end) = self.links.get_mut(&target).and_then(|links| links.ends.get_mut(&place)) {
             end.ring.settle(position);
@@ -348,7 +348,7 @@ impl World {
         }
     }
 
-    /// The receiver has closed a stream, because it does not count the sender.
+    /// Handles a stream that the receiver closed because the sender is not in its table.
     fn lose_stream(&mut self, pid: Pid, target: Daemon, stream: u64) {
         let Some(process) = self.process(pid) else { return };
         let ends = process.io.links.get_mut(&target).into_iter().flat_map(|links| links.ends.values_mut());

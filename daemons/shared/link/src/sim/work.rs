@@ -1,4 +1,4 @@
-//! Model of the work of gateways, user workers and channel workers, as simple as the promises allow.
+//! Minimal models of gateways, user workers and channel workers. They do only what is needed to check the delivery guarantees.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -77,7 +77,7 @@ impl Role {
 #[derive(Default)]
 pub(super) struct Gateway {
     clients: BTreeMap<ConnId, Client>,
-    /// True when a message was not delivered to its clients.
+    /// True when the clients of this gateway have missed a message.
     pub(super) missed: bool,
 }
 
@@ -196,7 +196,7 @@ pub(super) struct Channel {
 
 #[derive(Default)]
 struct Owned {
-    /// The bucket is taken over.
+    /// True when this worker has completed the takeover of the bucket.
     is_open: bool,
     /// Log entry with which this worker took over the bucket.
     since: usize,
@@ -205,7 +205,7 @@ struct Owned {
     /// Entries that have not reached their receivers.
     todo: BTreeMap<usize, u64>,
     distributing: bool,
-    /// Everything before this entry has reached its receivers. Second: the stored value.
+    /// All messages before the log entry `cursor` have been delivered. `saved` is the last value of `cursor` that was written to the log.
     cursor: usize,
     saved: usize,
 }
@@ -298,7 +298,7 @@ impl World {
                 self.at(pid.node, takes, move |w| w.distribute(pid, bucket));
             }
             Ask::Refused(conn, why) => {
-                // Refusals of a previous owner are ignored.
+                // A refusal is an error only if it comes from the current home node and the client is still connected.
                 let is_here = |gateway: &mut Gateway| gateway.clients.contains_key(&conn);
                 if self.control.home() == pid.node && self.gateway(conn.node().0).is_some_and(is_here) {
                     self.broke(Broken::Deaf(format!("{conn}: {why}")));
@@ -374,7 +374,7 @@ impl World {
         }
     }
 
-    /// Many clients log in and send at once, as when another node begins to serve.
+    /// Makes many clients log in and send at once, as they do when the home node changes.
     pub(super) fn rush(&mut self) {
         for pid in self.pids(Daemon::Gateway) {
             for turn in 0..24 {

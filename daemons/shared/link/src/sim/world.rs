@@ -50,7 +50,7 @@ impl Rng {
     }
 }
 
-/// A broken promise.
+/// A violated guarantee.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Broken {
     /// An acknowledged message is not in the log, or has reached no receiver.
@@ -68,10 +68,10 @@ pub(super) enum Broken {
 /// One direction between two nodes.
 #[derive(Default)]
 struct Wire {
-    /// Grows when the connection is closed. Messages in flight are then lost.
+    /// Increases when the connection is closed. Messages in flight are then lost.
     life: u64,
     cut: bool,
-    /// The connection was closed while the network was cut. There is none until the cut ends.
+    /// True when the connection was closed during a network cut. It stays closed until the cut ends.
     down: bool,
     /// Arrival time of the last message, because messages cannot overtake each other.
     last: Time,
@@ -92,12 +92,12 @@ pub(super) struct World {
     pub(super) nodes: BTreeMap<u16, Node>,
     pub(super) control: Control,
     pub(super) log: Log,
-    /// Messages that are stored according to their clients.
+    /// Messages whose senders have received a SENDACK.
     pub(super) acked: BTreeSet<u64>,
     /// Messages that have reached their receivers.
     pub(super) delivered: BTreeSet<u64>,
     broken: Option<Broken>,
-    /// Log of events, to explain a broken promise.
+    /// Log of events, to explain a violation.
     story: Vec<String>,
     queue: BTreeMap<(Time, u64), Due>,
     last_number: u64,
@@ -196,7 +196,7 @@ impl World {
         self.last_number
     }
 
-    /// Runs an action at a node, unless this run of the node has ended by then. Node 0 stands for no node.
+    /// Schedules an action on a node. It is dropped if the node stops or restarts first. Node 0: the action always runs.
     pub(super) fn at(&mut self, node: u16, after: Time, act: impl FnOnce(&mut Self) + 'static) {
         let life = self.nodes.get(&node).map_or(0, |node| node.life);
         let key = (self.now + after, self.number());
@@ -205,7 +205,7 @@ impl World {
 
     /// Returns the duration of a step inside a node. It is usually short, but sometimes the processors are busy.
     pub(super) fn local(&mut self) -> Time {
-        // Late answers to logins come from busy processors.
+        // Use busy processors more often here, to provoke the late login answers that this protection is for.
         let busy = if self.without == Some(Protection::Heard) { 25 } else { 4 };
         if self.rng.percent(busy) { self.rng.within(5..60) * MS } else { self.rng.within(20..500) }
     }
@@ -263,7 +263,7 @@ impl World {
         }
     }
 
-    /// Cuts a node off from others for a while. With `both` = false, the node still hears them, but they do not hear it.
+    /// Cuts a node off from `others` for a while. With `both` = false, only its outgoing direction is cut.
     fn cut(&mut self, node: u16, others: &[u16], both: bool, time: Time) {
         let ways: Vec<(u16, u16)> =
             others.iter().flat_map(|other| [Some((node, *other)), both.then_some((*other, node))]).flatten().collect();
@@ -290,7 +290,7 @@ impl World {
         });
     }
 
-    /// Begins a fault at one node, or lets another node serve. The others still have a majority.
+    /// Injects a fault at one node, or changes the home node. The other nodes keep a majority.
     fn begin_trouble(&mut self) {
         let (home, other) = (self.control.home(), self.rng.one(&[2, 3]).unwrap_or(2));
         let node = if self.rng.percent(60) { home } else { other };
@@ -317,7 +317,7 @@ impl World {
         }
     }
 
-    /// Delays some copies, possibly until another node serves.
+    /// Makes the log copies of some nodes lag, possibly until after the home node has changed.
     fn hold_copies_up(&mut self) {
         for node in self.nodes.values_mut() {
             let until = self.now + self.rng.within(1_500..4_500) * MS;

@@ -1,4 +1,4 @@
-//! A receiver of an earlier release, which does not support all kinds of items.
+//! Tests a link to a receiver of an earlier release, which does not support all kinds of items.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use super::{RECEIVER, Sender, bucket};
 /// Kinds that the receiver supports.
 const KNOWN: [Kind; 3] = [Kind::Send, Kind::SnapshotBegin, Kind::SnapshotEnd];
 
-/// Serves one link and settles everything at once. Notes the kinds of the received items.
+/// Serves one link, settles every item at once, and records the kinds of the received items.
 async fn serve(listener: UnixListener, kinds: Arc<Mutex<Vec<Kind>>>) {
     let mut wire = Wire(listener.accept().await.expect("a sender").0);
     assert!(wire.read_preface().await);

@@ -1,5 +1,5 @@
-//! Links over real sockets: order, replay to a new run, resume, preamble, poisoned items, windows of one item, peers of an earlier release and on
-//! other nodes.
+//! Tests links over real sockets: order, replay after a restart, reconnects, preambles, items that crash the receiver, windows of one item, peers of
+//! an earlier release, and peers on other nodes.
 
 mod earlier;
 mod nodes;
@@ -34,7 +34,7 @@ fn bucket() -> Bucket {
 #[derive(Default)]
 struct Seen {
     items: Mutex<Vec<(Peer, Delivery)>>,
-    /// Times that it woke for items.
+    /// Number of batches that were delivered.
     turns: AtomicU32,
     events: Mutex<Vec<PeerEvent>>,
     changed: Notify,
@@ -255,7 +255,7 @@ async fn two_deaths_take_the_item_out_and_the_rest_goes_on() {
     sender.push(9, Keep::UntilReceived);
     let first = Life::start(dir.path(), 1);
     sender.publish(&first.row);
-    // Only received items count as held. The soft item after them shows that they were received.
+    // Wait for the receipt of item 9, which shows that items 1 and 2 were received before the receiver dies.
     sender.wait(|s| *s.done.lock() == [9]).await;
     drop(first);
     sender.push(8, Keep::UntilReceived);
@@ -315,7 +315,7 @@ async fn a_receiver_does_not_wake_for_each_recvack() {
     }
     life.seen.wait(52).await;
     let (turns, ms) = (life.seen.turns.load(Ordering::Relaxed) - before, began.elapsed().as_millis());
-    // Sixteen items are sent without waiting for more.
+    // A batch is sent at least every 16 items, and otherwise every 50 ms.
     assert!(u128::from(turns) <= 2 + 50 / 16 + ms / 50, "{turns} in {ms} ms");
     assert!(life.seen.bodies().into_iter().skip(2).eq(0..50));
 }
@@ -374,7 +374,7 @@ async fn what_a_drain_has_settled_is_heard_of_before_the_process_ends() {
             peer.settle(item.position);
         }
         life.server.close(Duration::from_secs(60)).await;
-        // Later items are no longer received, but they are not lost.
+        // `close` has waited until the sender has read the last report.
         assert_eq!(sender.links.unsettled(), 0);
     }
 }

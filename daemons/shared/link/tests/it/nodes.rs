@@ -1,4 +1,4 @@
-//! Links to processes of other nodes.
+//! Tests links to processes on other nodes.
 
 use wk_link::ring::{Batch, Ring, Then};
 use wk_proto::cluster::v1::{ClusterTable, Homes};
@@ -9,7 +9,8 @@ use wk_types::NodeId;
 use super::wire::Wire;
 use super::*;
 
-/// Creates the table of node `me` in a cluster. The receivers work on node `home`; 0: on every node. `rows` has those of nodes that are up.
+/// Creates the table of node `me` in a cluster. The receivers work on node `home`; 0: on every node.
+/// `rows` lists the receivers on the nodes that are up.
 fn table(me: u32, epoch: u64, home: u32, rows: &[(u32, &Life)]) -> Table {
     let pool = pb::PoolSlots { daemon: RECEIVER.to_string(), slots: vec![0], ..pb::PoolSlots::default() };
     let node = |id: u32| {
@@ -51,7 +52,7 @@ async fn moments_of_another_node_come_on_our_clock_however_its_own_goes() {
     let dir = tempfile::tempdir().expect("temporary folder");
     let life = Life::start(dir.path(), 1);
     let mut ring = Ring::default();
-    // Each item was accepted 10 ms before it was sent. The earlier clock value does not matter.
+    // Each item was accepted 10 ms before it was sent. The sender's clock jumps back between the two, which must not matter.
     let batches = [7_000_u64, 900].map(|accepted_ms| {
         let body = Bytes::from([0, 0, accepted_ms].map(u64::to_le_bytes).concat());
         ring.push(wk_link::Outgoing { bucket: bucket(), kind: Kind::Send, body, keep: Keep::UntilReceived }, Then::Silence);
@@ -85,7 +86,7 @@ async fn what_a_node_that_is_down_owes_goes_to_the_next_owner_before_anything_ne
     assert_eq!(other.seen.bodies(), [b'<', b'>', 1, 2, 9]);
     assert_eq!(other.seen.items.lock()[2].0.place(), Place::new(NodeId(1), 0));
 
-    // Node 2 is silent, and none serves instead.
+    // Node 2 is unreachable, and no other node has become the home node yet.
     sender.table.send_replace(Arc::new(table(1, 2, 2, &[(1, &own)])));
     sender.wait(|s| *s.done.lock() == [9]).await;
     sender.push(3, Keep::UntilSettled);

@@ -1,4 +1,4 @@
-//! One end of a link that a test reads and writes itself, as a process of another release.
+//! Raw end of a link, with which a test can play a process of another release.
 
 use prost::Message;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

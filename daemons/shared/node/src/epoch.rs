@@ -1,5 +1,5 @@
-//! Stores the epoch of the node table on disk. The cluster refuses owners of an older epoch, so the epoch never decreases, whichever program hosts
-//! the node.
+//! Stores the epoch (version number) of the node table on disk. The cluster refuses bucket owners with an older epoch.
+//! So the epoch must never decrease, even when the table's host changes between supervisor and cluster daemon.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};

@@ -30,7 +30,7 @@ pub fn admits(daemon: Daemon) -> bool {
     matches!(daemon, Gateway | Api)
 }
 
-/// True when this daemon has links to workers, so that each step of a move of buckets waits for it.
+/// True when this daemon has links to workers. Each step of a bucket move waits for such daemons.
 pub fn linked(daemon: Daemon) -> bool {
     matches!(daemon, Gateway | Api | Worker(_))
 }

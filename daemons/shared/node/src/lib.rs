@@ -1,7 +1,6 @@
-//! Rules of a node: its daemons, their order, and the table that tells them about each other.
+//! Rules of a node: its daemons, their start order, and the node table through which they find each other.
 //!
-//! Two programs can host a node: the supervisor, or the cluster daemon where systemd supervises the daemons. Both use the functions here, so a node
-//! behaves in the same way:
+//! The *host* of a node is the supervisor, or the cluster daemon if systemd runs the daemons. Both use this crate, so they apply the same rules:
 //! - which daemon requires which ([`graph`]);
 //! - when a daemon is activated and clients are admitted ([`rules`]);
 //! - how buckets move between the slots of a pool ([`shares`]);

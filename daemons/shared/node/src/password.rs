@@ -1,4 +1,4 @@
-//! Password of the built-in operator, who needs no configuration. The data folder holds only its hash; the password itself is shown once.
+//! Password of the built-in operator account. The data folder stores only its hash; the password itself is shown once.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
@@ -9,7 +9,7 @@ use argon2::Argon2;
 use argon2::password_hash::phc::PasswordHash;
 use argon2::password_hash::{PasswordHasher, PasswordVerifier};
 
-/// Characters that are not easily confused. Their number divides 256, so that a random byte selects each with equal probability.
+/// Characters that are not easily confused. There are 32, which divides 256, so a random byte selects each with equal probability.
 const SIGNS: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
 /// Number of groups in a generated password. Each has four characters; together they have 80 bits.
 const GROUPS: usize = 4;

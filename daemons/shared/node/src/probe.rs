@@ -1,5 +1,5 @@
-//! Decides whether a daemon hangs, after another daemon reported that it makes no progress. The host sends it a few health checks; this module judges
-//! the results, and tells when a missing answer proves nothing.
+//! Decides whether a daemon hangs, after another daemon reported that it makes no progress.
+//! The host (supervisor or cluster daemon) sends it a series of health checks, called a *probe*. This module evaluates the results.
 
 use std::time::Duration;
 
@@ -9,17 +9,17 @@ pub const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 pub const CHECKS: u8 = 2;
 /// A check that exceeds its timeout by more than this does not count, because the host itself was late.
 pub const LAG_MAX: Duration = Duration::from_millis(250);
-/// Maximum number of checks in one probe, with those that do not count.
+/// Maximum number of checks in one probe, including those that do not count.
 pub const ROUNDS_MAX: u8 = 8;
-/// Time between SIGABRT and SIGKILL after a probe, to write a core file. It is short, so that clients wait at most five seconds: two for the probe,
-/// this time, and the start. Why: `docs/supervisor.md` §4.
+/// Time between SIGABRT and SIGKILL after a probe, in which the daemon can write a core file.
+/// It is short, because probe (2 s), this time and the restart together must not exceed five seconds. Why: `docs/supervisor.md` §4.
 pub const ABORT_GRACE: Duration = Duration::from_secs(1);
 const _: () = assert!(ROUNDS_MAX > CHECKS);
 
 /// Result of a probe without an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// The host was late too often for a result. The daemon is left alone.
+    /// The host itself was delayed during too many checks, so there is no result. The daemon is not killed.
     Unknown,
     /// The daemon does not answer.
     Silent,
@@ -35,9 +35,8 @@ pub struct Misses {
 impl Misses {
     /// Counts an unanswered check that took this long. Returns the verdict, or `None` if another check is needed.
     ///
-    /// A check that took longer than its timeout shows that the host itself was late, and says nothing about the daemon. If it counted, a machine
-    /// that pauses would kill healthy daemons. After too many such checks the result is left to the liveness checks of the supervisor, or to the
-    /// watchdog of systemd.
+    /// A check that took much longer than its timeout is not counted: the host itself was delayed. Otherwise a pause of the whole machine would kill
+    /// healthy daemons. After too many such checks, the decision is left to the supervisor's liveness checks or to the systemd watchdog.
     pub fn one(&mut self, took: Duration) -> Option<Verdict> {
         self.rounds += 1;
         self.counted += u8::from(took <= CHECK_TIMEOUT + LAG_MAX);
@@ -48,10 +47,10 @@ impl Misses {
     }
 }
 
-/// True when a debugger holds the process. Then a missing answer does not prove a hang. Source: `docs/faults.md`, row 20.
+/// True when a debugger has stopped the process. Then a missing answer does not prove a hang. Source: `docs/faults.md`, row 20.
 pub fn is_held(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // The command name before it may contain anything.
+    // Search from the end, because the command name before the state may contain any character.
     stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('t'))
 }
 

@@ -2,10 +2,10 @@
 
 use wk_types::Daemon;
 
-/// True when a daemon with these requirements may be activated. `wanted` returns the readiness of each wanted instance of a daemon.
+/// True when a daemon that requires the daemons in `edges` may be activated. `wanted` returns the readiness of each configured instance of a daemon.
 ///
-/// Before admission, every wanted slot of a required daemon must be ready. Later one slot is enough, so that a crash loop of one slot does not block
-/// the others.
+/// Before clients are admitted, all instances of a required daemon must be ready.
+/// After that one instance is enough, so that a crash loop of one instance does not block other daemons.
 pub fn may_activate<I: Iterator<Item = bool>>(
     edges: impl IntoIterator<Item = Daemon>,
     wanted: impl Fn(Daemon) -> I,
@@ -17,7 +17,7 @@ pub fn may_activate<I: Iterator<Item = bool>>(
     })
 }
 
-/// True when clients may be admitted: every wanted slot of every required daemon is ready.
+/// True when clients may be admitted: every configured instance of every required daemon is ready.
 pub fn complete<I: Iterator<Item = bool>>(required: impl IntoIterator<Item = Daemon>, wanted: impl Fn(Daemon) -> I) -> bool {
     may_activate(required, wanted, false)
 }

@@ -1,11 +1,12 @@
-//! Assignment of the buckets of a pool to its slots, and its changes under load.
+//! Assigns the buckets of a worker pool to its slots, and changes the assignment under load.
+//! The *share* of a pool is the set of slots that own buckets.
 //!
-//! Each call compares the current slots of a pool with the wanted ones. If they differ, and every daemon concerned is Ready, the buckets move in
+//! [`Shares::turn`] compares the share of a pool with its wanted slots. If they differ, and every daemon concerned is Ready, the buckets move in
 //! three steps. Each step is a new epoch, and begins when every process with links has applied the previous one:
 //!
 //! 1. *hold*: senders hold new items of the moving buckets back, and wait until the old owners have settled the items in flight;
 //! 2. *drain*: old owners finish their remaining work (distribution, cursors), and gateways announce their sessions to the next owners;
-//! 3. the new share: senders send the held items to the new owners.
+//! 3. *switch*: the new share applies, and senders send the held items to the new owners.
 //!
 //! A step that takes too long is cancelled: the held items go to the old owners, and the move is retried later. A process that dies during a move
 //! restarts as the old owner, so items never bypass it. One pool moves at a time.
@@ -44,7 +45,7 @@ pub struct Wish<S> {
     pub ready: bool,
 }
 
-/// Result of a turn. Every result but [`Turn::Still`] needs a new node table, with a new epoch.
+/// Result of [`Shares::turn`]. Every result except [`Turn::Still`] requires a new node table, with a new epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Turn {
     /// Nothing changed.
@@ -132,11 +133,11 @@ impl<S: Clone + PartialEq> Shares<S> {
         }
     }
 
-    /// Time at which [`Self::turn`] must be called even if nothing happens. `agreed` is that of [`Seen`].
+    /// Time at which [`Self::turn`] must be called even if nothing happens. For `agreed`, see [`Seen::agreed`].
     pub fn deadline(&self, agreed: bool) -> Option<Duration> {
         match self.shift.as_ref()?.step {
             Step::Hold { until } | Step::Drain { until } => Some(until),
-            // Without agreement, the next report triggers the turn.
+            // Until all processes have applied the epoch, no timer is needed: their next report calls `turn`.
             Step::Rest { until } => agreed.then_some(until),
         }
     }

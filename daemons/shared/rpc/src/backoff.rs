@@ -1,4 +1,4 @@
-//! Pauses between attempts to reach a process again.
+//! Exponential backoff for reconnecting to a process.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::time::Duration;

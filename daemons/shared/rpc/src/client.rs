@@ -1,7 +1,7 @@
 //! Client of the cluster daemon's message path: `wk.cluster.v1.Data/Open`.
 //!
-//! Each client has one long-lived stream. Requests have ids and are answered in any order. A call starts no task: it is a slot in a table and a
-//! oneshot channel.
+//! Each client has one long-lived stream. Requests have ids and are answered in any order.
+//! A call spawns no task: it only needs an entry in a table and a oneshot channel.
 //!
 //! Guarantees: if the stream ends after a request was sent, the call returns [`CallError::UnknownOutcome`]. A call that returns
 //! [`CallError::NotSent`] was never sent.
@@ -40,7 +40,7 @@ pub const FEATURES_HEADER: &str = "wk-features";
 /// Instance that serves the data stream.
 pub const CLUSTER: InstanceName = InstanceName { daemon: Daemon::Cluster, slot: 0 };
 
-/// A call has no result.
+/// A call to the cluster daemon failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CallError {
     /// The deadline passed before the request was sent, so it was not carried out.
@@ -126,7 +126,7 @@ struct Shared {
     permits: Semaphore,
     /// True while there is a stream. Callers wait for it.
     connected: watch::Sender<bool>,
-    /// Last feature level of the cluster, see [`ClusterData::features`].
+    /// Last known feature level of the cluster, see [`ClusterData::features`].
     features: AtomicU32,
     /// See [`ClusterData::disk_is_short`].
     disk_short: AtomicBool,
@@ -205,7 +205,7 @@ impl ClusterData {
         self.shared.disk_short.load(Ordering::Relaxed)
     }
 
-    /// Returns a number that grows with each restore of a backup, after which older texts of messages may be back. 0: there was none, or no reply yet.
+    /// Returns a counter that increases with each restore of a backup, which may bring back older texts of messages. 0: no restore, or no reply yet.
     pub fn content_epoch(&self) -> u64 {
         self.shared.content_epoch.load(Ordering::Relaxed)
     }
@@ -259,7 +259,7 @@ impl Shared {
         let Some(stream) = state.stream.clone() else { return HandOver::NoStream };
         let slot = match stream.try_reserve() {
             Ok(slot) => slot,
-            // A cancelled call returns its permit while its request still waits in the channel.
+            // The channel can be full despite the permits, because a cancelled call returns its permit while its request is still queued.
             Err(TrySendError::Full(())) => return HandOver::Full(stream.clone()),
             Err(TrySendError::Closed(())) => {
                 state.stream = None;

@@ -1,12 +1,12 @@
-//! Tracks the epochs of the node table that this process has acknowledged. It acknowledges an epoch when it has done everything that the table
-//! requires for a move of buckets.
+//! Tracks which epochs (versions) of the node table this process has acknowledged.
+//! A process acknowledges an epoch when it has done everything that this table requires for a move of buckets.
 //!
 //! A process has several *parts* (its links, its pools). It reports an epoch when all parts have acknowledged it. A process without parts
 //! acknowledges every epoch at once.
 //!
-//! With several nodes, the table is merged from several tables, each with its own epochs. The supervisor gets the epoch of its own table only when
-//! processes on other nodes have acknowledged it, too. So the supervisor also waits for these processes, although it does not know them. The cluster
-//! daemon gets the epochs of the other tables.
+//! With several nodes, the table is merged from several tables, each with its own epochs. The epoch of this node's table is reported to the
+//! supervisor only after the processes on other nodes have acknowledged it too. That makes the supervisor wait for processes that it does not know.
+//! The epochs of the other nodes' tables are reported to the cluster daemon.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -40,7 +40,7 @@ pub(crate) struct Epochs {
 struct State {
     parts: BTreeMap<u64, u64>,
     next: u64,
-    /// Epochs of the source tables, by the epoch of the merged table. Only from the last acknowledged one on.
+    /// Epochs of the source tables, by the epoch of the merged table. Entries older than the last acknowledged epoch are removed.
     made_of: BTreeMap<u64, Met>,
     /// Highest epoch that was reported to the supervisor.
     reported: u64,
@@ -55,7 +55,8 @@ impl State {
         self.parts.values().copied().min()
     }
 
-    /// Returns the epochs that all parts have acknowledged. `heard` is the newest table, which counts as acknowledged without parts.
+    /// Returns the source epochs of the newest table that all parts have acknowledged.
+    /// If there are no parts, that is `heard`, the newest table received.
     fn met(&mut self, heard: u64) -> Met {
         let acked = self.acked().unwrap_or(heard);
         let Some((&from, met)) = self.made_of.range(..=acked).next_back() else { return Met::default() };
@@ -143,7 +144,7 @@ struct Due {
 }
 
 impl Reporter {
-    /// Sends reports until the table no longer has a source.
+    /// Sends reports until the sender of the table is dropped.
     pub(crate) async fn run(mut self) {
         loop {
             let table = Arc::clone(&self.table.borrow_and_update());

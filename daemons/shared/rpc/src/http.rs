@@ -1,4 +1,4 @@
-//! Client of the business API through the api's own socket. It needs no network and no `managerToken`.
+//! Client that calls the business API through the Unix socket of the api daemon. It needs no network and no `managerToken`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Message ids of this process. It creates them itself, and renews its lease in advance.
+//! Generates message ids locally, from a range that is leased from the cluster daemon. The lease is renewed before it runs out.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,8 +17,7 @@ use crate::limits::RECONNECT_MIN;
 /// Minimum pause between two renewals, even if many ids are needed.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Kind of a process that creates many ids. Ids of the two kinds stay different even when JavaScript rounds them to doubles, except at very
-/// high rates.
+/// Kind of process that generates ids. Ids of the two kinds stay distinct even when JavaScript rounds them to doubles, except at very high rates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IdSide {
     /// Messages of clients.
@@ -54,7 +53,7 @@ impl IdSupply {
         Self::behind(0, owner, side)
     }
 
-    /// Like [`IdSupply::new`], for another program in the same process. `last` is the newest id of the previous program.
+    /// Like [`IdSupply::new`], after a handover. `last` is the newest id of the previous program; all new ids are larger.
     pub fn behind(last: MessageId, owner: Incarnation, side: IdSide) -> Self {
         let maker = IdMaker::behind(last);
         let made = AtomicU64::new(0);
@@ -62,7 +61,7 @@ impl IdSupply {
         Self { shared: Arc::new(Shared { maker, owner, side, made, missed, wanted: Notify::new(), renewed: Notify::new() }) }
     }
 
-    /// Keeps the lease valid, forever. Calls `heard` with the result of each renewal. The value is true if an id was missing before it.
+    /// Renews the lease forever. Calls `heard` with the result of each renewal; `Ok(true)` means that the ids had run out before it.
     ///
     /// # Cancel safety
     /// If a lease was granted and its reply is lost, there is a gap in the ids, which is allowed.
@@ -70,7 +69,7 @@ impl IdSupply {
         let shared = &self.shared;
         loop {
             let (at, made) = (Instant::now(), shared.made.swap(0, Ordering::Relaxed));
-            // UNTIL 0.4: `count`. A cluster daemon of an earlier release refuses 0.
+            // UNTIL 0.4: remove `count`. It is only set because a cluster daemon of an earlier release refuses 0.
             let request = pb::AllocIdsRequest { count: 1, owner: shared.owner, side: shared.side as u32, last: shared.maker.last(), made };
             match cluster.alloc_ids(request).await {
                 Ok(reply) => {
@@ -88,7 +87,7 @@ impl IdSupply {
                 }
             }
             sleep(PAUSE).await;
-            // If no id is missing earlier, the lease is renewed after this time.
+            // Wait until the next renewal is due, or until the ids run low.
             let _due = timeout(ID_LEASE_RENEW.saturating_sub(at.elapsed()), shared.wanted.notified()).await;
         }
     }
@@ -101,7 +100,7 @@ impl IdSupply {
 
     /// Returns a new id for a message that arrives now. `None`: no id is available before the next renewal.
     ///
-    /// Each call reads the clock. If threads used older times, they would push the ids of other threads ahead of the clock.
+    /// Each call reads the clock. With cached times, one thread could push the ids of other threads ahead of the clock.
     #[must_use]
     pub fn make(&self) -> Option<MessageId> {
         let shared = &self.shared;

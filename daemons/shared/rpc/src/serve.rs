@@ -30,7 +30,7 @@ pub const INSTANCE_HEADER: &str = "wk-instance";
 /// Pause after an accept error such as EMFILE, so that the loop does not use the whole CPU.
 const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(50);
 
-/// Time between the end of the last call and the close of connections whose peer does not close them. The peer may hang.
+/// Maximum wait at shutdown for peers to close their connections, because a peer may hang.
 const LINGER: Duration = Duration::from_secs(5);
 
 /// Options of a server.
@@ -45,7 +45,7 @@ pub struct ServeOptions {
 /// Another protocol on the same socket as gRPC. Its connections begin with known bytes.
 #[derive(Clone)]
 pub struct Beside {
-    /// First bytes of the protocol, written at once; at most 16. No other protocol begins with them.
+    /// First bytes of the protocol, at most 16. The peer must send them in one write, and no other protocol may begin with them.
     pub preface: &'static [u8],
     /// Handles such a connection. The preface is still unread. Must not block.
     pub take: Arc<dyn Fn(UnixStream) + Send + Sync>,
@@ -197,7 +197,7 @@ fn kind_of(kinds: &[Beside], first: [u8; 16]) -> Option<&Beside> {
 /// Returns a connection with its first bytes, padded with zeros. The bytes stay unread.
 async fn first_bytes(stream: UnixStream) -> (UnixStream, io::Result<[u8; 16]>) {
     let mut first = [0; 16];
-    // A preface is written at once, so a part of it means another protocol.
+    // A preface is sent in one write, so one peek is enough: an incomplete preface means another protocol.
     let peeked = stream.async_io(Interest::READABLE, || Ok(recv(stream.as_raw_fd(), &mut first, MsgFlags::MSG_PEEK)?)).await;
     (stream, peeked.map(|_| first))
 }
@@ -231,7 +231,7 @@ mod tests {
         let path = dir.path().join("s");
         let listener = StdUnixListener::bind(&path).unwrap();
         let mut hung = std::os::unix::net::UnixStream::connect(&path).unwrap();
-        // The preface and empty SETTINGS. This peer is like others, but never reads.
+        // Send the HTTP/2 preface and empty SETTINGS like a normal client, but never read.
         hung.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").unwrap();
         let began = tokio::time::Instant::now();
         let accepted = async { tokio::time::sleep(Duration::from_secs(1)).await };

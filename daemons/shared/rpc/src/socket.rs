@@ -1,6 +1,6 @@
-//! Connected Unix socket that wakes its process when there is something to read. It wakes for free space only while a write waits.
+//! Connected Unix socket that avoids needless wake-ups: it watches for writability only while a write is blocked.
 //!
-//! The sockets of tokio always wait for both events, so the kernel would wake a sender each time its peer has read something.
+//! Tokio's sockets always watch for both readability and writability, so the kernel would wake a sender each time its peer reads something.
 
 use std::io::{self, IoSlice, Read as _, Write as _};
 use std::net::Shutdown;
@@ -14,7 +14,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tonic::transport::server::Connected;
 
-/// Minimum and maximum size of one read. The buffer is filled with zeros each time, so its size follows the received data. Unit: bytes.
+/// Minimum and maximum size of one read. The buffer must be zeroed for each read, so its size adapts to the amount of data received. Unit: bytes.
 const READ_BYTES: (usize, usize) = (2 << 10, 64 << 10);
 
 /// A socket with both directions.
@@ -78,7 +78,7 @@ impl AsyncRead for ReadHalf {
             let room = this.room.min(out.remaining());
             match this.socket.get_ref().read(out.initialize_unfilled_to(room)) {
                 Ok(count) => {
-                    // Less data than the buffer could hold: new data will wake the task again.
+                    // A short read means that the socket is empty. New data will wake the task again.
                     if (1..room).contains(&count) {
                         readable.clear_ready();
                     }

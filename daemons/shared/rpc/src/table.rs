@@ -1,4 +1,4 @@
-//! The node table as a value. [`TableWatch`] keeps it up to date.
+//! The node table: the list of running processes and bucket owners. [`TableWatch`] keeps it up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ pub const NODE_SOCKET: &str = "node.sock";
 /// Processes with their sockets, and the owners of buckets. It is the table of this node, merged with data of the cluster if there are other nodes. A
 /// table is a snapshot, and a newer one replaces it.
 ///
-/// Processes are identified by their *place*, which is the slot number on this node.
+/// Processes are identified by their *place*: node and slot. On this node, the place is just the slot number.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Table {
     /// Grows with each change of owners on any node; 0: no table was received yet. On a single node it is the epoch of the node's own table.
@@ -102,12 +102,13 @@ impl Table {
         Met { node: self.here.epoch, cluster, others }
     }
 
-    /// Returns the newest table of this node that processes on other nodes have acknowledged. On a single node it is the maximum value.
+    /// Returns the newest epoch of this node's table that the processes on other nodes have acknowledged. On a single node it is `u64::MAX`.
     pub fn met_elsewhere(&self) -> u64 {
         self.cluster.as_ref().map_or(u64::MAX, |cluster| cluster.met)
     }
 
-    /// Returns the epoch with which processes of this node take over buckets. It is the same in all of them and never decreases.
+    /// Returns the epoch that the processes of this node use as fencing token when they take over buckets.
+    /// It is the same in all of them and never decreases.
     pub fn owner_epoch(&self) -> u64 {
         self.here.epoch + self.cluster.as_ref().map_or(0, |cluster| cluster.epoch)
     }
@@ -192,7 +193,7 @@ impl Table {
         self.owners(daemon).map(|[now, _]| now).eq(before.owners(daemon).map(|[now, _]| now))
     }
 
-    /// True when processes of this kind work on a node: gateways on every node, the others on the node that serves.
+    /// True when processes of this kind are active on a node: gateways on every node, the others only on the home node.
     pub fn works(&self, daemon: Daemon, node: NodeId) -> bool {
         self.home(daemon).is_none_or(|home| home == node)
     }
@@ -207,12 +208,13 @@ impl Table {
         self.node(place.node()).is_some_and(|node| node.expects(InstanceName { daemon, slot: place.slot() }))
     }
 
-    /// Like [`Self::expects`], but the process must also work for its pool. False: its unfinished items belong to the next owners.
+    /// Like [`Self::expects`], but the daemon must also be active on that node ([`Self::works`]).
+    /// False: its unfinished items belong to the next owners.
     pub fn relies_on(&self, daemon: Daemon, place: Place) -> bool {
         self.works(daemon, place.node()) && self.expects(daemon, place)
     }
 
-    /// Returns the row of a process, if it is wanted.
+    /// Returns the row of the process at a place. `None`: the table has no such process.
     pub fn row(&self, daemon: Daemon, place: Place) -> Option<&Row> {
         self.node(place.node())?.instances.get(&InstanceName { daemon, slot: place.slot() })
     }
@@ -225,7 +227,7 @@ impl Table {
         })
     }
 
-    /// Returns the row of an instance of this node, if it is wanted.
+    /// Returns the row of an instance of this node. `None`: the table has no such instance.
     pub fn instance(&self, name: InstanceName) -> Option<&Row> {
         self.here.instances.get(&name)
     }

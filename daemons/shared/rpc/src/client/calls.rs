@@ -72,7 +72,7 @@ impl ClusterData {
     }
 
     /// Changes metadata, with at most 2,048 commands. Commands for one shard are applied together and in order. Returns the log index of the first
-    /// command's entry. On a cluster with the features of the first release: at most 1,024 commands, all for one routing id.
+    /// command's entry. A cluster at the feature level of the first release accepts at most 1,024 commands, all for one routing id.
     ///
     /// # Errors
     /// [`CallError`]. The commands of some shards may have been applied. All of them can be repeated.
@@ -81,7 +81,7 @@ impl ClusterData {
         Ok(reply?.index)
     }
 
-    /// Returns a lease for message ids, or runs of ids. Together they have at least one id, and at most the requested number.
+    /// Requests or renews a lease for message ids.
     ///
     /// # Errors
     /// [`CallError`].
@@ -89,7 +89,7 @@ impl ClusterData {
         call!(self, AllocIds(request), LOOKUP_DEADLINE)
     }
 
-    /// Returns journal entries of a group. If there are none, waits as long as the request says.
+    /// Returns journal entries of a group. If there are none, waits for up to `request.wait_ms`.
     ///
     /// # Errors
     /// [`CallError`].
@@ -114,7 +114,7 @@ impl ClusterData {
         ask!(self, Readers(request), CONTROL_DEADLINE)
     }
 
-    /// Returns the state of up to 4,096 channels, and of a user in each, in the order of the request.
+    /// Returns the heads of up to 4,096 channels in the order of the request. A head is the state of a channel, and of one user in it.
     ///
     /// # Errors
     /// [`CallError`], also when only one channel could not be read.
@@ -143,7 +143,8 @@ impl ClusterData {
         ask!(self, Conversations(pb::ConversationsRequest { uid: uid.to_owned(), after, limit }), CONTROL_DEADLINE)
     }
 
-    /// Returns conversations of a user that have news. A cluster daemon of an earlier release refuses it with [`pb::Code::Rejected`].
+    /// Returns the conversations of a user that have new messages or waiting commands.
+    /// A cluster daemon of an earlier release refuses it with [`pb::Code::Rejected`].
     ///
     /// # Errors
     /// [`CallError`].
@@ -218,7 +219,7 @@ impl ClusterData {
         call!(self, Import(request), CONTROL_DEADLINE)
     }
 
-    /// Gives a message another payload. See the request in `proto/wk/cluster/v1/cluster.proto`. Features: [`wk_types::features::EDITS`].
+    /// Replaces the payload of a message. See the request in `proto/wk/cluster/v1/cluster.proto`. Features: [`wk_types::features::EDITS`].
     ///
     /// # Errors
     /// [`CallError`]. The request can be repeated. `NotReady` for 10 minutes after an upgrade, `TooLarge` for a payload that the log cannot store.
@@ -341,8 +342,8 @@ impl ClusterData {
         reply.map(drop)
     }
 
-    /// Saves cursors as the new owner of their buckets. After this call, no write of an earlier owner can be stored in these buckets. Existing
-    /// entries are at or below the returned indexes, which are listed by group.
+    /// Saves cursors as the new owner of their buckets. After this call, writes of earlier owners to these buckets are refused.
+    /// Returns the applied index of each group; all existing entries are at or below it.
     ///
     /// # Errors
     /// [`CallError`].

@@ -44,7 +44,7 @@ async fn session(
     let (sender, requests) = mpsc::channel(CALLS_IN_FLIGHT_MAX);
     let mut client = DataClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX);
     let opened = client.open(ReceiverStream::new(requests)).await.map_err(|e| e.to_string())?;
-    // A cluster of the first release does not send the header. The value is set for each process, because an upgrade may have been reverted.
+    // A cluster of the first release does not send the header. Overwrite the known level, because a new cluster process may be a downgrade.
     let features = opened.metadata().get(FEATURES_HEADER).and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0);
     shared.features.store(from_reply(features), Ordering::Relaxed);
     let replies = opened.into_inner();
@@ -77,7 +77,7 @@ async fn receive(mut replies: Streaming<pb::Reply>, shared: &Shared) -> Result<(
     Ok(())
 }
 
-/// Completes when the table has another run of the cluster process.
+/// Completes when the table shows that the cluster process has been replaced.
 async fn replaced(table: &mut TableWatch, incarnation: Incarnation) {
     table.wait_for(|t| t.instance(CLUSTER).is_some_and(|r| r.incarnation != incarnation).then_some(())).await;
 }

@@ -8,7 +8,7 @@ use super::{CallError, ReplyResult};
 /// Result for a waiting caller.
 pub(super) type Answer = Result<ReplyResult, CallError>;
 
-/// Open requests. An id consists of a slot and a round, so that a late answer cannot reach the next request in the same slot.
+/// Open requests. An id consists of a slot and a counter (`round`), so that a late answer cannot be matched to a later request in the same slot.
 #[derive(Debug, Default)]
 pub(super) struct Pending {
     slots: Slab<(u32, oneshot::Sender<Answer>)>,

@@ -1,4 +1,4 @@
-//! Assignment of buckets to the slots of a node, and of daemons to the node that serves.
+//! Parts of the node table: which slots of a node own the buckets, and on which node each daemon is active.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -82,7 +82,7 @@ impl Node {
     }
 }
 
-/// Data of the cluster. This node has the number 0 in it.
+/// Data of the cluster. Here the local node always has the id 0.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Cluster {
     pub(super) epoch: u64,
@@ -90,7 +90,7 @@ pub(super) struct Cluster {
     homes: HashMap<Daemon, NodeId>,
     /// Other nodes that are up.
     pub(super) others: BTreeMap<NodeId, Node>,
-    /// Newest table of this node that processes on the other nodes have acknowledged.
+    /// Newest epoch of this node's table that the processes on the other nodes have acknowledged.
     pub(super) met: u64,
 }
 
@@ -117,7 +117,7 @@ impl Cluster {
     }
 }
 
-/// Returns a function that converts a slot to its place on this node.
+/// Returns a function that converts a slot to its place on `node`.
 pub(super) fn place(node: NodeId) -> impl Fn(u16) -> Place {
     move |slot| Place::new(node, slot)
 }

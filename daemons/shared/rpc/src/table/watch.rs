@@ -61,7 +61,7 @@ struct Heard {
 /// Processes on other nodes.
 #[derive(Debug, Default)]
 enum Elsewhere {
-    /// Nothing was received yet. There is no table before that.
+    /// Nothing was received from the cluster daemon yet. No table is published until then.
     #[default]
     Unheard,
     /// This node is alone.
@@ -104,8 +104,8 @@ pub fn watch(node_sock: impl Into<PathBuf>, instance: &str, incarnation: Incarna
     start(node_sock.into(), instance, (incarnation, 0), Elsewhere::Nothing)
 }
 
-/// Like [`watch`], on a node that can be one of several. The table also has the processes of other nodes with which this one works. `began_in` is for
-/// a gateway: how often the other nodes had continued without this node when the gateway began.
+/// Like [`watch`], for a node of a cluster. The table also has the relevant processes of other nodes.
+/// `began_in` is for a gateway: the number of times that the cluster had dropped this node's sessions when the gateway started.
 pub fn watch_among(node_sock: impl Into<PathBuf>, instance: &str, incarnation: Incarnation, began_in: u64) -> TableWatch {
     start(node_sock.into(), instance, (incarnation, began_in), Elsewhere::Unheard)
 }
@@ -161,7 +161,7 @@ impl TableWatch {
         Arc::clone(&self.table.borrow())
     }
 
-    /// Waits for a table that this clone has not seen, and returns it. Waits forever when the table no longer has a source.
+    /// Waits for a table that this clone has not seen, and returns it. Waits forever if no further table can arrive.
     ///
     /// # Cancel safety
     /// Cancelling loses nothing.
@@ -218,7 +218,7 @@ impl TableWatch {
         Ok(())
     }
 
-    /// Reports to the cluster daemon that items have waited for this time for a process on another node. Errors are only logged.
+    /// Reports to the cluster daemon that a process on `node` is slow: items have been waiting `for_time` for it. Errors are only logged.
     pub async fn report_behind(&self, node: NodeId, for_time: std::time::Duration) {
         let Some(cluster) = self.get().instance(CLUSTER).map(|row| row.link_socket.clone()) else { return };
         let behind_ms = u64::try_from(for_time.as_millis()).unwrap_or(u64::MAX);
@@ -231,7 +231,7 @@ impl TableWatch {
     }
 }
 
-/// Follows the table that a node serves, forever. Calls `heard` with `None` for each new connection, and then with each table.
+/// Follows the table that is served on `node_sock`, forever. Calls `heard` with `None` for each new connection, and then with each table.
 pub async fn follow_node(node_sock: &Path, instance: &str, mut heard: impl FnMut(Option<pb::Table>)) {
     let mut backoff = Backoff::default();
     loop {
@@ -254,7 +254,7 @@ pub async fn follow_node(node_sock: &Path, instance: &str, mut heard: impl FnMut
     }
 }
 
-/// Follows the tables of other nodes from the cluster daemon, forever. The last ones stay valid while it is not available.
+/// Follows the tables of other nodes from the cluster daemon, forever. While that daemon is unavailable, the last tables stay valid.
 async fn follow_cluster(feed: Arc<Feed>, instance: String) {
     let (mut backoff, mut rows) = (Backoff::default(), feed.cluster.subscribe());
     loop {
@@ -274,7 +274,7 @@ async fn follow_cluster(feed: Arc<Feed>, instance: String) {
             Ok::<_, tonic::Status>(())
         };
         let ended = followed.await;
-        tracing::debug!(?ended, "what is said of other nodes has ended");
+        tracing::debug!(?ended, "cluster table stream ended");
         tokio::time::sleep(backoff.pause()).await;
     }
 }

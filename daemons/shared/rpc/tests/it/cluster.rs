@@ -1,4 +1,4 @@
-//! The cluster client: answers, refusals, deadlines, and the death of the process.
+//! Tests the cluster client: answers, refusals, deadlines, and the death of the cluster process.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ fn alloc(owner: u64) -> Op {
     Op::AllocIds(AllocIdsRequest { owner, ..AllocIdsRequest::default() })
 }
 
-/// Returns the first id of the lease. The server makes it of the owner.
+/// Returns the first id of the lease, which the fake server sets to `owner`.
 async fn alloc_ids(cluster: &ClusterData, owner: u64) -> Result<i64, CallError> {
     cluster.alloc_ids(AllocIdsRequest { owner, ..AllocIdsRequest::default() }).await.map(|reply| reply.lease.expect("a lease").first)
 }

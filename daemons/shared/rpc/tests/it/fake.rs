@@ -113,8 +113,8 @@ impl NodeTable for TableService {
     }
 }
 
-/// Serves the data stream. `AllocIds` with an even owner is answered, owner 13 is refused, and other requests are counted but not answered. A
-/// `Read` is answered only after a first request without an answer, which may be the `Read` itself.
+/// Fake data stream. It answers `AllocIds` with an even owner, and refuses owner 13. Other requests get no answer and are counted in `swallowed`.
+/// A `Read` is answered only if `swallowed` is already above 0.
 pub(crate) struct ClusterServer {
     pub(crate) swallowed: watch::Sender<u32>,
     path: PathBuf,
@@ -132,7 +132,7 @@ impl ClusterServer {
         stop(self.task.take(), &self.path).await;
     }
 
-    /// Waits until this many requests have no answer.
+    /// Waits until `count` requests were left without an answer.
     pub(crate) async fn swallowed(&self, count: u32) {
         let mut seen = self.swallowed.subscribe();
         tokio::time::timeout(DEADLINE, seen.wait_for(|n| *n >= count)).await.unwrap().unwrap();
@@ -192,7 +192,7 @@ fn spawn(path: &Path, routes: Routes) -> JoinHandle<()> {
     tokio::spawn(async move { serve(listener, routes, ServeOptions::default(), std::future::pending()).await.unwrap() })
 }
 
-/// Ends the accept loop. The connection tasks of tonic are separate, so the socket file is removed, and the owners of the streams close them.
+/// Ends the accept loop and removes the socket file. Open connections stay until their clients close them, because tonic runs them as separate tasks.
 async fn stop(task: Option<JoinHandle<()>>, path: &Path) {
     if let Some(task) = task {
         task.abort();

@@ -1,4 +1,4 @@
-//! Table watch and cluster client against servers that die and come back.
+//! Tests the table watch and the cluster client against servers that die and restart.
 #![expect(clippy::unwrap_used, reason = "helpers of tests fail the test")]
 
 mod cluster;

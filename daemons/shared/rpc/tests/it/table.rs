@@ -1,4 +1,4 @@
-//! The watch keeps its last table and connects to the next server.
+//! Tests that the table watch follows changes, and reports stalls and epochs.
 
 use wk_proto::node::v1::State;
 use wk_rpc::table;

@@ -27,7 +27,7 @@ impl RateLimited {
         Self { period, next_us: AtomicU64::new(0), suppressed: AtomicU64::new(0) }
     }
 
-    /// Returns `Some(number of events suppressed since the last one that passed)` when this event may be logged, and `None` when it is suppressed.
+    /// `Some(n)`: log this event; `n` events were suppressed since the last logged one. `None`: suppress this event.
     pub fn pass(&self) -> Option<u64> {
         self.pass_at(micros(start().elapsed()))
     }

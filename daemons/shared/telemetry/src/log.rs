@@ -93,7 +93,7 @@ pub fn init(directives: &str, format: Format) -> Result<LogHandle, InitError> {
     Ok(LogHandle { filter: handle, first })
 }
 
-/// Parses levels by target. Regular expressions are not supported: their code would be a tenth of the supervisor.
+/// Parses levels by target. Regular expressions are not supported, because their library would make up a tenth of the supervisor's binary.
 fn parse(directives: &str) -> Result<Targets, FilterError> {
     directives.parse().map(with_api_crates).map_err(|e| FilterError(e.to_string()))
 }
@@ -101,16 +101,17 @@ fn parse(directives: &str) -> Result<Targets, FilterError> {
 /// Crates of the api besides `wk_api`, without their prefix.
 const API_CRATES: [&str; 4] = ["backends", "business", "import", "manager"];
 
-/// Adds the other crates of the api to a filter that names `wk_api`. COMPAT: all their modules were in that crate, and a filter may name them there.
+/// Extends a filter for `wk_api` to the other crates of the api daemon.
+/// COMPAT: their modules used to be in `wk_api`, and filters may use the old paths.
 fn with_api_crates(filter: Targets) -> Targets {
     let mut own: Vec<(String, LevelFilter)> = filter.iter().map(|(target, level)| (target.to_owned(), level)).collect();
-    // Of two entries for the same target the last one counts.
+    // If two entries have the same target, the last one wins. So put the more specific targets last.
     own.sort_by_key(|(target, _)| target.len());
     let added: Vec<_> = own.iter().flat_map(|(target, level)| in_api_crates(target).into_iter().map(|name| (name, *level))).collect();
     filter.with_targets(added).with_targets(own)
 }
 
-/// `wk_api::backends::webhook` is `wk_backends::webhook`.
+/// Maps an old target in `wk_api` to the current ones: `wk_api::backends::webhook` becomes `wk_backends::webhook`.
 fn in_api_crates(target: &str) -> Vec<String> {
     match target.strip_prefix("wk_api").map(|rest| rest.strip_prefix("::").unwrap_or(rest)) {
         None => Vec::new(),

@@ -11,8 +11,8 @@ struct Family<'a> {
     samples: Vec<String>,
 }
 
-/// Merges pages into one valid page: families in the order of their names, samples in the order of the pages. `pages`: labels that are added to all
-/// samples of a page, such as `daemon="api",slot="0"`, and the page.
+/// Merges Prometheus pages into one valid page. Families are sorted by name, and samples keep the order of the pages.
+/// Each element of `pages` has labels to add to all samples, such as `daemon="api",slot="0"`, and the page.
 pub fn merge<'a>(pages: impl Iterator<Item = (String, &'a str)>) -> String {
     let mut families: BTreeMap<&str, Family<'_>> = BTreeMap::new();
     for (labels, page) in pages {
@@ -42,7 +42,7 @@ pub fn merge<'a>(pages: impl Iterator<Item = (String, &'a str)>) -> String {
     out
 }
 
-/// The sample with `labels` in front of its own.
+/// Returns the sample line with `labels` inserted before its own labels.
 fn labelled(line: &str, name: &str, labels: &str) -> String {
     let rest = line.get(name.len()..).unwrap_or_default();
     match rest.strip_prefix('{') {

@@ -1,4 +1,4 @@
-//! Metrics of the process itself, read from `/proc` for each request of the page.
+//! Metrics of the process itself, read from `/proc` at each scrape.
 
 use std::fmt::Write as _;
 use std::fs;

@@ -1,8 +1,8 @@
-//! Trace of each message through this process: the steps, their times and results. Operators see it on the page of the message.
+//! Traces each message through this process: its steps, with their times and results. Operators see the trace on the manager's page for the message.
 //!
-//! Each message has a record in a table of fixed size. The index follows from the message id, and a later message overwrites the record. So a note
-//! costs a read of the clock and a write to one cache line, without a lock or an allocation. Parts of the table that were never written use no
-//! memory. Records of refused and slow messages are copied to a second table, which keeps them for an hour.
+//! Each message has a record in a table of fixed size, and each step is a *note* in that record. The index is a hash of the message id, so a later
+//! message can overwrite the record. A note costs one read of the clock and one write to a cache line, without a lock or an allocation. Parts of the
+//! table that were never written use no memory. Records of refused and slow messages are copied to a second table, which keeps them for an hour.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,7 +17,7 @@ const RECORDS: usize = 4_096;
 const KEPT: usize = 512;
 /// Maximum number of steps of a message in one process. A worker with all pools notes six.
 const STEPS: usize = 7;
-/// A message is slow when a step is noted later than this after its first step. Unit: µs.
+/// A message counts as slow when one of its steps happens more than this time after the first. Unit: µs.
 const SLOW_US: u64 = 100_000;
 /// Refused and slow messages are kept for this time. Unit: µs.
 const KEPT_US: u64 = 3_600_000_000;
@@ -35,15 +35,14 @@ pub struct Whose {
     pub client_msg_no: String,
     /// Reason of the refusal: a [`Reason`].
     pub reason: u8,
-    /// Plugin that refused the message, or [`HOOK`]. Set only by the process that has asked the plugin or hook. That process leaves all other fields
-    /// empty.
+    /// Plugin that refused the message, or [`HOOK`]. Only the process that called the plugin or hook sets this field, and it leaves the others empty.
     pub by: String,
 }
 
 /// Value of [`Whose::by`] for the hook of a backend.
 pub const HOOK: &str = "hooks.beforeSend";
 
-/// Layout of a note: time, step, number.
+/// Bit layout of a note, from high to low: time, step, number.
 const STEP_SHIFT: u32 = 12;
 const TIME_SHIFT: u32 = 16;
 /// Largest number that a note holds.
@@ -130,7 +129,7 @@ pub fn is_on() -> bool {
     ON.load(Ordering::Relaxed)
 }
 
-/// Notes a step that happens once. If it is repeated, the last time counts.
+/// Records a step that normally happens once. If it is repeated, the last time is kept.
 #[inline]
 pub fn note(step: Step, id: MessageId) {
     if is_on() {
@@ -154,7 +153,7 @@ pub fn add(step: Step, id: MessageId, number: u64) {
     }
 }
 
-/// Keeps sender and channel of a refused message. It allocates, so it is not for accepted messages.
+/// Records sender and channel of a refused message. Do not call it for accepted messages, because it allocates.
 pub fn refused(id: MessageId, whose: impl FnOnce() -> Option<Whose>) {
     if let Some(whose) = is_on().then(whose).flatten() {
         let mut refused = REFUSED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -180,7 +179,7 @@ pub fn of(id: MessageId) -> Vec<Entry> {
         let entries: Vec<Entry> = notes.into_iter().filter(|note| *note != 0).map(entry).collect();
         entries.first().is_some_and(|first| now_us.saturating_sub(first.at_us) < KEPT_US).then_some(entries)
     };
-    // When a step was noted after the record was overwritten, the copy has more steps.
+    // Use the table with more steps: the record in `LATEST` may have been overwritten and then begun again.
     [read(&LATEST), read(&BAD)].into_iter().flatten().max_by_key(Vec::len).unwrap_or_default()
 }
 

@@ -39,7 +39,7 @@ impl Authority {
         self.0.pem()
     }
 
-    /// Issues a certificate of this machine for a key (PKCS #8, PEM), valid between two times. Unit: s since 1970.
+    /// Issues a certificate for localhost with this key (PKCS #8, PEM), valid from `from_s` to `until_s`. Unit: s since 1970.
     ///
     /// # Errors
     /// The key cannot be read.
@@ -52,7 +52,7 @@ impl Authority {
         Ok(params.signed_by(&KeyPair::from_pem(key)?, &self.0)?.pem())
     }
 
-    /// Issues a certificate of this machine that is valid now, and returns it with its new key.
+    /// Issues a certificate for localhost that is valid now, and returns it with its new key.
     ///
     /// # Errors
     /// See [`Authority::new`].

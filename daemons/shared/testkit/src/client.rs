@@ -33,7 +33,7 @@ pub struct Login {
 }
 
 impl Login {
-    /// Creates the login of an app with version 5 and a device id made of the uid.
+    /// Creates the login of an app with protocol version 5 and a device id derived from the uid.
     pub fn new(uid: &str) -> Self {
         Self { uid: uid.into(), token: String::new(), version: 5, device_flag: 0, device_id: format!("dev-{uid}") }
     }
@@ -52,7 +52,7 @@ pub struct Message {
     pub channel_id: String,
     /// Channel type.
     pub channel_type: u8,
-    /// Client number.
+    /// Message number that the sender chose.
     pub client_msg_no: String,
     /// Flags of the header.
     pub flags: u8,
@@ -135,7 +135,7 @@ impl Client {
     /// Connects with TLS and logs in. `trusted`: certificate of the authority that the client trusts, PEM.
     ///
     /// # Errors
-    /// See [`Client::connect`]. Also a certificate of another authority.
+    /// See [`Client::connect`]. Also fails if the server's certificate is from another authority.
     pub async fn sealed(addr: SocketAddr, login: &Login, trusted: &str) -> anyhow::Result<Self> {
         let stream = tokio::time::timeout(PATIENCE, TcpStream::connect(addr)).await??;
         stream.set_nodelay(true)?;
@@ -207,7 +207,7 @@ impl Client {
         tokio::time::timeout(PATIENCE, wait).await.context("no CONNACK")?
     }
 
-    /// Sends a message with a client number and returns its client sequence.
+    /// Sends a message and returns its `client_seq`.
     ///
     /// # Errors
     /// Socket errors.
@@ -234,7 +234,7 @@ impl Client {
         Ok(self.client_seq)
     }
 
-    /// Encodes a SEND without sending it, for tests that cut it.
+    /// Encodes a SEND without sending it, for tests that send only a part of it.
     ///
     /// # Errors
     /// A field is too long.

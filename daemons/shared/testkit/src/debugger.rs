@@ -10,7 +10,7 @@ use nix::sys::ptrace;
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 
-/// Keeps all threads of a process stopped until it is dropped. Only the thread that attached can detach, so this has a thread of its own.
+/// Keeps all threads of a process stopped until it is dropped. It uses its own thread, because ptrace allows only the attaching thread to detach.
 #[derive(Debug)]
 pub struct Debugger {
     release: Option<mpsc::SyncSender<()>>,

@@ -1,4 +1,4 @@
-//! Disk that can lose its power: a file system in a file, which keeps only synced data. Needs root.
+//! Simulated disk for power cuts: a file system in an image file, which keeps only synced data after a cut. Needs root.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -43,13 +43,13 @@ impl Disk {
         run(Command::new("sync").arg("--file-system").arg(&self.place))
     }
 
-    /// Cuts the power: data that was not synced is lost. No process may use the disk any more.
+    /// Cuts the power: data that was not synced is lost. No process may be using the disk.
     ///
     /// # Errors
     /// The disk is in use, or cannot be mounted again.
     pub fn cut(&self) -> anyhow::Result<()> {
         let left = self.image.with_extension("left");
-        // Copy the file before the unmount, which writes the rest.
+        // Copy the image before the unmount, because unmounting flushes the unsynced data.
         run(Command::new("cp").arg("--sparse=always").arg(&self.image).arg(&left))?;
         run(Command::new("umount").arg(&self.place))?;
         std::fs::rename(&left, &self.image)?;
@@ -65,7 +65,7 @@ impl Disk {
         run(Command::new("cp").arg("--sparse=always").arg(&self.image).arg(self.saved()))
     }
 
-    /// Replaces the disk with the saved copy. No process may use the disk any more.
+    /// Replaces the disk with the saved copy. No process may be using the disk.
     ///
     /// # Errors
     /// There is no copy, the disk is in use, or the copy cannot be mounted.
@@ -80,7 +80,7 @@ impl Disk {
     }
 
     fn mount(&self) -> anyhow::Result<()> {
-        // With this interval, only a sync writes the journal during a test.
+        // With this long commit interval, ext4 writes its journal during a test only on a sync.
         run(Command::new("mount").args(["-o", "loop,commit=600"]).arg(&self.image).arg(&self.place))
     }
 }

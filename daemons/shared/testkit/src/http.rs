@@ -11,7 +11,7 @@ use reqwest::header::AUTHORIZATION;
 use reqwest::{RequestBuilder, Response};
 use serde_json::{Value, json};
 
-/// Client for the API of one or several nodes. After a node that does not serve, the next one is used.
+/// Client for the API of one or several nodes. When a node fails to answer or returns 503, later requests go to the next node.
 #[derive(Debug, Clone)]
 pub struct Api {
     /// `http://host:port` of each node.
@@ -67,7 +67,7 @@ impl Api {
         Ok(Self::over([base.into()].into(), http))
     }
 
-    /// Creates a client of the port for clients, `http://host:port`, which shows the token of this user.
+    /// Creates a client for the `clients.addr` port at `http://host:port`. It authenticates with the token of this user.
     ///
     /// # Errors
     /// See [`Api::new`].
@@ -89,7 +89,7 @@ impl Api {
         let asked = self.asked.load(Ordering::Relaxed);
         let answer = request(format!("{}{path}", self.bases[asked % self.bases.len()])).send().await;
         if answer.as_ref().map_or(true, |answer| answer.status().as_u16() == 503) {
-            // Unless another request has already done so.
+            // Switch to the next node, unless a concurrent request has already done so.
             self.asked.compare_exchange(asked, asked + 1, Ordering::Relaxed, Ordering::Relaxed).ok();
         }
         Ok(answer?)

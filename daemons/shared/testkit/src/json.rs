@@ -1,4 +1,4 @@
-//! Plain JSON-RPC client over WebSocket. It has the events of [`crate::client::Client`].
+//! Plain JSON-RPC client over WebSocket. It returns the same events as [`crate::client::Client`].
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -46,7 +46,7 @@ impl JsonClient {
         Ok(client)
     }
 
-    /// Sends a message with a client number (may be empty) and returns its client sequence.
+    /// Sends a message and returns its `client_seq`. `client_msg_no` may be empty.
     ///
     /// # Errors
     /// Socket errors.

@@ -22,7 +22,7 @@ fn files(folder: &Path) -> io::Result<Vec<(PathBuf, u64, SystemTime)>> {
     Ok(files)
 }
 
-/// Copies all files as of one moment. The database writes on threads of its own, so the copy is repeated if a file has changed meanwhile.
+/// Makes a consistent copy of all files. The database writes in the background, so the copy is repeated if a file changes during it.
 ///
 /// # Errors
 /// The folder cannot be read, or the disk is full.

@@ -46,14 +46,14 @@ pub struct Seen {
 #[derive(Debug, Clone, Default)]
 pub struct Model {
     clock: u64,
-    /// Message n has sequence n + 1. Each command log is a channel of its own.
+    /// Messages by channel. The message at index n has sequence n + 1. Each command log is a separate channel.
     logs: BTreeMap<ChannelKey, Vec<Message>>,
     positions: BTreeMap<(String, ChannelKey), Position>,
-    /// Commands that each user has received but not acknowledged, by answer, oldest first.
+    /// For each user, the *offers*: answers to a command sync that are not acknowledged yet, oldest first.
     offers: HashMap<String, Vec<Vec<(ChannelKey, u32)>>>,
 }
 
-/// Answers that are kept for a user.
+/// Maximum number of unacknowledged offers that are kept for a user.
 const OFFERS: usize = 4;
 
 impl Model {
@@ -162,7 +162,7 @@ impl Model {
             let waiting = stored.filter(|(seq, command)| *seq > position.commands && !command.deleted);
             given.extend(waiting.map(|(seq, _)| (log.clone(), seq)));
         }
-        // [`ChannelKey`] sorts by id first, but the server by type.
+        // Sort by channel type first, like the server. [`ChannelKey`] itself sorts by id first.
         given.sort_by(|(a, x), (b, y)| (a.kind, &a.id, x).cmp(&(b.kind, &b.id, y)));
         given.truncate(limit);
         if !given.is_empty() {
@@ -175,8 +175,8 @@ impl Model {
         given
     }
 
-    /// Acknowledges the answer whose last or largest sequence is `seq`, or else the oldest answer. Older answers are removed too. If several answers
-    /// fit, only the commands in all of them are acknowledged.
+    /// Acknowledges the offer whose last or largest sequence is `seq`, or else the oldest offer. Older offers are removed too.
+    /// If several offers match, only the commands that are in all of them are acknowledged.
     pub fn acknowledge(&mut self, uid: &str, seq: u32) {
         let Some(offers) = self.offers.get_mut(uid).filter(|offers| !offers.is_empty()) else { return };
         let fits = |offer: &Vec<(ChannelKey, u32)>| {

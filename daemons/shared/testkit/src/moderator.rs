@@ -18,7 +18,7 @@ use crate::place::Place;
 #[derive(Debug)]
 pub struct Moderator {
     place: Place,
-    /// Number of requests about each client number.
+    /// Number of requests for each `client_msg_no`.
     asked: Arc<Mutex<HashMap<String, u32>>>,
     count: watch::Sender<usize>,
     held: watch::Sender<bool>,
@@ -97,13 +97,13 @@ impl Moderator {
         format!("http://{}/ask", self.place)
     }
 
-    /// Watches the number of different client numbers in the requests.
+    /// Watches the number of distinct `client_msg_no` values in the requests.
     #[must_use]
     pub fn count(&self) -> watch::Receiver<usize> {
         self.count.subscribe()
     }
 
-    /// Returns the number of requests about this client number.
+    /// Returns the number of requests for this `client_msg_no`.
     #[must_use]
     pub fn asked(&self, number: &str) -> u32 {
         self.asked.lock().get(number).copied().unwrap_or(0)

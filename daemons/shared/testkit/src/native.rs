@@ -277,12 +277,12 @@ impl Native {
         Api::new(format!("http://{}", self.address(2)?))
     }
 
-    /// Returns the ends of all logs, for messages of failing tests.
+    /// Returns the last lines of all logs, for messages of failing tests.
     pub fn story(&self) -> String {
         story(self.dir.path())
     }
 
-    /// Returns the processes that name this node's folder. After a stop there must be none.
+    /// Returns the processes whose command line or environment contains this node's folder. After a stop there must be none.
     ///
     /// # Errors
     /// `/proc` cannot be read.

@@ -91,7 +91,8 @@ impl Network {
         ip(&format!("link set {}v{number} {}", self.name, if connected { "up" } else { "down" }))
     }
 
-    /// Blocks packets from machine `from` to machine `to`, or with `heard` lets them through again. The other direction keeps working.
+    /// With `heard` = false, blocks packets from machine `from` to machine `to`; with true, lets them through again.
+    /// The other direction is not affected.
     ///
     /// # Errors
     /// `ip` has failed.
@@ -128,14 +129,14 @@ fn ip(line: &str) -> anyhow::Result<()> {
 mod tests {
     use super::*;
 
-    /// Whether `to` refuses a connection within `seconds`, which shows that packets pass in both directions. Bash then exits with 1.
+    /// True when `to` refuses a connection within `seconds` (bash exits with 1). A refusal proves that packets pass in both directions.
     fn answered(network: &Network, from: u8, to: Ipv4Addr, seconds: &str) -> bool {
         let mut asks = network.machine(from).command(Path::new("timeout"));
         asks.args([seconds, "bash", "-c", &format!("exec 3<>/dev/tcp/{to}/9")]);
         asks.stderr(std::process::Stdio::null()).status().unwrap().code() == Some(1)
     }
 
-    /// Long enough for retries after 1, 3, 7 and 15 s, because packets are lost until a cable works.
+    /// Waits long enough for TCP's retries after 1, 3, 7 and 15 s, because packets are lost for a moment after a cable is plugged in.
     fn reaches(network: &Network, from: u8, to: Ipv4Addr) -> bool {
         answered(network, from, to, "20")
     }

@@ -46,7 +46,7 @@ pub struct Node {
     supervisor: Child,
 }
 
-/// Ports of a node on a machine of its own: TCP, WebSocket, HTTP.
+/// Ports of a node that runs on a simulated machine: TCP, WebSocket, HTTP.
 pub const PORTS: [u16; 3] = [5100, 5200, 5001];
 
 impl Node {
@@ -94,7 +94,7 @@ impl Node {
         Ok(node)
     }
 
-    /// Like [`Node::start`], on data that `wkctl restore` has restored from a backup, or from a full one and an increment.
+    /// Like [`Node::start`], on data that `wkctl restore` restores from `backups`: a full backup, optionally with an incremental one.
     ///
     /// # Errors
     /// See [`Node::start`]. Also if the backups are refused.
@@ -153,7 +153,7 @@ impl Node {
         self.dir.path().join("r").join(self.node_id.to_string())
     }
 
-    /// Returns the supervisor's output and the ends of all logs, for messages of failing tests.
+    /// Returns the supervisor's output and the last lines of all logs, for messages of failing tests.
     pub fn story(&self) -> String {
         std::fs::read_to_string(self.dir.path().join("supervisor.out")).unwrap_or_default() + &story(self.dir.path())
     }
@@ -379,7 +379,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // Children have sessions of their own, so kill every process that still names the folder.
+        // Children run in their own sessions, so kill every process whose command line or environment contains the folder.
         drop(self.supervisor.start_kill());
         for pid in self.leftovers().unwrap_or_default() {
             if let Ok(pid) = i32::try_from(pid) {
@@ -399,7 +399,7 @@ fn send(instance: &InstanceStatus, signal: Signal) -> anyhow::Result<()> {
     kill(Pid::from_raw(i32::try_from(instance.pid)?), signal).with_context(|| format!("{signal} to {} ({})", instance.name, instance.pid))
 }
 
-/// Returns the ends of all logs below a folder.
+/// Returns the last lines of all logs below a folder.
 pub(crate) fn story(dir: &Path) -> String {
     let mut story = String::new();
     for entry in walk(dir) {
@@ -458,7 +458,7 @@ fn config_text(dir: &Path, node_id: u16, machine: Option<&Machine>, extra: &str)
         + &section(extra, "cluster", &format!("  nodeId: {node_id}\n  addr: tcp://127.0.0.1:0\n"))
 }
 
-/// Returns a section of the configuration. Empty if `extra` has the section, which must then be complete.
+/// Returns a section of the configuration, or nothing if `extra` already has it. In that case `extra` must contain the whole section.
 fn section(extra: &str, name: &str, lines: &str) -> String {
     if extra.lines().any(|l| l.starts_with(&format!("{name}:"))) { String::new() } else { format!("{name}:\n{lines}") }
 }

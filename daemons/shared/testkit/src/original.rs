@@ -1,5 +1,5 @@
-//! Fake of an original server, for imports. Its data, and some of its behaviour, were recorded from release 2.2.5 (`original/data.json`). The rest
-//! follows its source code.
+//! Fake of the original WuKongIM server, for tests of the import.
+//! Its data and some of its behaviour were recorded from release 2.2.5 (`original/data.json`). The rest follows the original's source code.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -50,7 +50,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Faults {
     requests: usize,
-    /// One of this many requests fails. 0: none.
+    /// Every n-th request fails. 0: none fails.
     each: usize,
     /// Number of requests by path.
     counts: BTreeMap<String, usize>,
@@ -90,7 +90,7 @@ impl Original {
         format!("http://{}", self.addr)
     }
 
-    /// Lets one of this many requests fail from now on. 0: none.
+    /// From now on, makes one in every `requests` requests fail. 0: none fails.
     pub fn fail_each(&self, requests: usize) {
         self.shared.faults.lock().each = requests;
     }
@@ -101,7 +101,7 @@ impl Original {
         self.shared.faults.lock().counts.iter().filter(|(known, _)| known.contains(path)).map(|(_, count)| count).sum()
     }
 
-    /// Adds a message to a log, which is created if it is missing. `more`: fields that differ from a plain text of `user01`.
+    /// Adds a message to a channel's log, creating the log if needed. The default is a plain text from `user01`; `more` overrides fields.
     ///
     /// # Errors
     /// The data of the log has another form.
@@ -221,7 +221,7 @@ fn number(query: &HashMap<String, String>, name: &str) -> u64 {
     query.get(name).and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// Answers a list, newest first. `offset_created_at` is that of the last entry in the previous answer.
+/// Returns one page of a list, newest first. `offset_created_at` is the `created_at` of the last entry of the previous page.
 fn list(State(shared): State<Arc<Shared>>, Query(query): Params, name: &str) -> Json<Value> {
     let (after, limit) = (number(&query, "offset_created_at"), usize::try_from(number(&query, "limit")).unwrap_or(PAGE).clamp(1, PAGE));
     let data = shared.data.lock();
@@ -235,7 +235,7 @@ fn list(State(shared): State<Arc<Shared>>, Query(query): Params, name: &str) -> 
     Json(json!({"total": 0, "more": more, "data": if rows.is_empty() { Value::Null } else { rows.into() }}))
 }
 
-/// An id with a slash leads to another path.
+/// Returns a member list. An id with a slash gets 404, because the original would treat it as another path.
 async fn members(State(shared): State<Arc<Shared>>, Path((id, kind, list)): Path<(String, String, String)>) -> Response {
     if id.contains('/') {
         return StatusCode::NOT_FOUND.into_response();
@@ -244,7 +244,7 @@ async fn members(State(shared): State<Arc<Shared>>, Path((id, kind, list)): Path
     Json(if uids.is_null() { json!([]) } else { uids }).into_response()
 }
 
-/// Answers all conversations of a user, because the original ignores the limit.
+/// Returns all conversations of a user, because the original ignores the limit.
 async fn conversations(State(shared): State<Arc<Shared>>, Query(query): Params) -> Json<Value> {
     let uid = query.get("uid").map(|uid| uid.trim()).unwrap_or_default();
     let data = shared.data.lock();
@@ -258,7 +258,7 @@ fn of_slot(data: &Value, slot: u64) -> impl Iterator<Item = &Value> {
     entries.filter(move |entry| entry["slot"].as_u64().unwrap_or(0) == slot)
 }
 
-/// Every other answer leaves out a slot.
+/// Returns the slots. Every second answer omits slot 1.
 async fn slots(State(shared): State<Arc<Shared>>) -> Response {
     let mut data = shared.data.lock();
     if data["silent"] == true {
@@ -271,7 +271,7 @@ async fn slots(State(shared): State<Arc<Shared>>) -> Response {
     Json(json!({"total": slots.len(), "data": slots})).into_response()
 }
 
-/// Answers log entries, newest first. `pre` is the index before the oldest one, `next` the index after the newest one. 0 counts as missing.
+/// Returns log entries, newest first: those after the index `pre`, or those before the index `next`. 0 means not given.
 async fn entries(State(shared): State<Arc<Shared>>, Query(query): Params) -> Json<Value> {
     let pre = number(&query, "pre");
     let next = number(&query, "next");
@@ -290,8 +290,8 @@ async fn entries(State(shared): State<Arc<Shared>>, Query(query): Params) -> Jso
     Json(json!({"logs": entries}))
 }
 
-/// Answers messages of all channels by id, or of one channel by sequence. This is the only way to the commands of a pair. Messages have no flags, and
-/// their ids are texts.
+/// Returns messages of all channels by id, or of one channel by sequence. This is the only route that returns the commands of a person channel.
+/// Messages have no flags, and their ids are strings.
 async fn messages(State(shared): State<Arc<Shared>>, Query(query): Params) -> Json<Value> {
     let wanted = query.get("channel_id").map(|id| format!("{id}/{}", number(&query, "channel_type")));
     let (name, offset) = if wanted.is_some() { ("message_seq", "offset_message_seq") } else { ("message_id", "offset_message_id") };
@@ -315,13 +315,13 @@ async fn messages(State(shared): State<Arc<Shared>>, Query(query): Params) -> Js
     Json(json!({"total": 0, "data": rows}))
 }
 
-/// Returns a log. That of a pair is named by both users, the one with the larger checksum first.
+/// Returns the log of a channel. The id of a person channel consists of both uids, the one with the larger checksum first.
 fn log_of(data: &Value, login_uid: &str, channel_id: &str, kind: u64) -> Vec<Value> {
     let id = if kind == 1 { wk_types::channel::person_channel_id(login_uid, channel_id) } else { channel_id.to_owned() };
     data["messages"][format!("{id}/{kind}")].as_array().cloned().unwrap_or_default()
 }
 
-/// Answers messages of a channel. Start 0 means the newest messages in both modes. The first message of each answer has no flags.
+/// Returns messages of a channel. Start 0 means the newest messages in both pull modes. The first message of each answer has no flags.
 async fn sync(State(shared): State<Arc<Shared>>, Json(body): Json<Value>) -> Json<Value> {
     let text = |name: &str| body[name].as_str().unwrap_or_default();
     let (start, limit) =
@@ -340,7 +340,7 @@ async fn sync(State(shared): State<Arc<Shared>>, Json(body): Json<Value>) -> Jso
     Json(json!({"start_message_seq": start, "end_message_seq": 0, "more": u8::from(rows.len() >= limit), "messages": rows}))
 }
 
-/// Answers conversations with messages that the user has not deleted. The user's own messages are read.
+/// Returns the conversations that have messages the user has not deleted. The user's own messages count as read.
 async fn unread(State(shared): State<Arc<Shared>>, Json(body): Json<Value>) -> Json<Value> {
     let (data, uid) = (shared.data.lock(), body["uid"].as_str().unwrap_or_default());
     let rows = data["conversations"].as_array().into_iter().flatten().filter(|row| row["uid"] == uid && row["type"] == 0);

@@ -1,5 +1,5 @@
-//! Simulated phone. It stores messages, tells the server the newest one that it has, and asks for missing ones. It keeps its data when the server is
-//! replaced, so it may have more messages than the new server.
+//! Simulated phone. It stores messages, reports its newest one to the server, and requests missing ones.
+//! It keeps its data when the server is replaced, so it may have more messages than the new server.
 
 mod habit;
 
@@ -36,7 +36,7 @@ pub struct Phone {
 
 #[derive(Debug, Default)]
 struct History {
-    /// Sequences by client number. Client numbers are unique on the phone, sequences may not be.
+    /// Sequence of each message, by `client_msg_no`. That number is unique on the phone, but sequences may not be.
     messages: BTreeMap<String, u64>,
     unread: u64,
 }
@@ -108,7 +108,7 @@ impl Phone {
         Ok(message.message_seq)
     }
 
-    /// Adds messages that no server has any more.
+    /// Adds messages that only this phone has, as if the server had lost them.
     pub fn remember(&mut self, id: &str, kind: u8, seqs: RangeInclusive<u64>) {
         let history = self.channels.entry((id.to_owned(), kind)).or_default();
         history.messages.extend(seqs.map(|seq| (format!("lost-{seq}"), seq)));
@@ -172,7 +172,7 @@ impl Phone {
         self.channels.get(&(id.to_owned(), kind)).map_or(0, History::newest)
     }
 
-    /// Returns the number of requests for parts of a history.
+    /// Returns the number of requests to `/channel/messagesync` so far.
     pub fn questions(&self) -> usize {
         self.questions
     }

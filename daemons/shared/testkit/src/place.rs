@@ -1,4 +1,4 @@
-//! Reserved address of this machine, which stays reserved while nothing listens there.
+//! Reserves a local port, even while nothing listens on it.
 
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};

@@ -1,4 +1,4 @@
-//! Starts plugins that use the original's published kit, next to a node.
+//! Starts test plugins next to a node. They are built with the original's published plugin development kit.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -82,7 +82,7 @@ impl Plugin {
         Ok(plugin)
     }
 
-    /// Returns the number of the plugin.
+    /// Returns the id ("number") of the plugin.
     pub fn no(&self) -> &str {
         &self.no
     }

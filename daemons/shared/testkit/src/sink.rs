@@ -60,7 +60,7 @@ struct Inner {
     /// While true, requests are read but not answered.
     held: watch::Sender<bool>,
     lie: Mutex<Lie>,
-    /// Changes every byte of the answers.
+    /// While true, every byte of the answers is inverted.
     garbled: Arc<AtomicBool>,
     /// Requests with this text in their body are refused.
     poison: Mutex<Option<String>>,
@@ -90,7 +90,7 @@ impl Sink {
         Self::listen(None, Place::new()?).await
     }
 
-    /// Starts a receiver at this address, where nothing has listened until now.
+    /// Starts a receiver at a reserved address.
     ///
     /// # Errors
     /// Another process listens there.
@@ -155,7 +155,7 @@ impl Sink {
         self.inner.garbled.store(lie == Lie::Garbage, Ordering::SeqCst);
     }
 
-    /// Answers 400 to requests with this text in their body from now on. `None`: to none.
+    /// From now on, answers 400 to requests whose body contains this text. `None`: no request is refused.
     pub fn refuse(&self, poison: Option<&str>) {
         *self.inner.poison.lock() = poison.map(str::to_owned);
     }

@@ -1,21 +1,21 @@
-//! Rules by which the SDKs ask for the missing messages of a page, and stop asking. Pure. They follow the source code of the SDKs (iOS: release
-//! 1.0.9).
+//! Models how the Android and iOS SDKs request the missing messages of a page.
+//! No I/O. The rules follow the source code of the SDKs (iOS: release 1.0.9).
 //!
-//! Both SDKs show the messages in their database, look for gaps in the sequences, request them, and look again, at most [`REPETITIONS`] times.
-//! Neither can remember that a gap has no messages. Left out here: messages that the user deletes on the phone, and those that are being sent.
+//! Both SDKs load a page from their database, look for gaps in the sequences, request them, and look again, at most [`REPETITIONS`] times.
+//! Neither can remember that a gap has no messages. Not modelled: messages that the user deletes on the phone, and messages that are being sent.
 
-/// Requests after which a phone shows a page as it is.
+/// Maximum number of requests for one page. Then the phone shows the page even if it has gaps.
 pub const REPETITIONS: usize = 5;
 
 /// SDK of a phone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Habit {
-    /// The Android SDK. When a channel is opened, it always requests the newest page. It requests everything between the outermost gaps of a page at
-    /// once. An answer that is shorter than a page counts as the last one. Scrolling ends at an empty page.
+    /// The Android SDK. When a channel is opened, it always requests the newest page. It fills all gaps of a page with one request.
+    /// It stops asking after an answer that is shorter than a page. Scrolling ends at an empty page.
     Android,
-    /// The iOS SDK. It requests nothing for a channel that it has completely. It requests the lowest gap of a page first. An answer without new
-    /// messages counts as the last one. Scrolling ends at a page that is not full. An empty answer is a failure, after which the apps show no first
-    /// page. So a log with fewer messages than a page can be opened only if it has the sequence 1.
+    /// The iOS SDK. It requests nothing if it has all messages of a channel. It requests the lowest gap of a page first, and stops asking after an
+    /// answer without new messages. Scrolling ends at a page that is not full. It treats an empty answer as an error, and the app then shows no first
+    /// page. So a channel with less than one page of messages can be opened only if its first message has the sequence 1.
     Ios,
 }
 
@@ -33,7 +33,7 @@ impl Question {
     }
 }
 
-/// Returns the neighbours in a page between which sequences are missing.
+/// Returns each gap in a page as the two sequences around it.
 fn holes(page: &[u64]) -> impl DoubleEndedIterator<Item = (u64, u64)> {
     page.iter().copied().zip(page.iter().copied().skip(1)).filter(|(low, high)| low + 1 < *high)
 }
@@ -73,7 +73,7 @@ impl Habit {
             Self::Android => {
                 let (mut all, below) = (holes(page), above - 1);
                 let Some((low, high)) = all.next() else {
-                    // Android requests messages before the first one too, in this form.
+                    // The page has no gaps. If it is not full and does not begin at sequence 1, Android still asks for older messages.
                     return (is_short && first != 1).then(|| Question::older(below, u64::from(below == 0)));
                 };
                 Some(Question::older(all.next_back().map_or(high, |(_, high)| high), low))
@@ -93,7 +93,7 @@ impl Habit {
     pub(super) fn is_settled(self, page: &[u64], above: u64, question: Question, answer: &[u64]) -> bool {
         match self {
             Self::Android => above == 0 || answer.len() < self.page(),
-            // The gap between the page and `above` is requested again and again.
+            // iOS never gives up on a gap between the page and `above`, so only [`REPETITIONS`] ends those requests.
             Self::Ios => answer.is_empty() || question.newer && !page.is_empty() && answer.iter().all(|seq| page.contains(seq)),
         }
     }

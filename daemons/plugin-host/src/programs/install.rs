@@ -16,8 +16,9 @@ use crate::limits::{INSTALL_CONNECT_WITHIN, INSTALL_REDIRECTS_MAX, INSTALL_WITHI
 /// A program could not be installed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InstallError {
-    #[error("{0}: expected http://… or https://… with the name of a program at its end, such as wk.plugin.search-${{os}}-${{arch}}.wkp")]
-    Address(String),
+    /// The text does not repeat the address, which may contain a password.
+    #[error("expected http://… or https://… with the name of a program at its end, such as wk.plugin.search-${{os}}-${{arch}}.wkp")]
+    Address,
     #[error("it cannot be fetched {way}: {}", chain(.err))]
     Http { way: Way, err: reqwest::Error },
     #[error("the server answers {0}")]
@@ -99,13 +100,12 @@ impl Source {
         for (word, value) in [("${os}", os), ("${arch}", arch), ("$os", os), ("$arch", arch)] {
             address = address.replace(word, value);
         }
-        let refused = || InstallError::Address(text.to_owned());
-        let mut url = Url::parse(&address).map_err(|_| refused())?;
+        let mut url = Url::parse(&address).map_err(|_| InstallError::Address)?;
         let checksum = url.fragment().and_then(|f| f.strip_prefix("sha256=")).map(str::to_ascii_lowercase);
         url.set_fragment(None);
         let name = url.path_segments().and_then(Iterator::last).unwrap_or_default().to_owned();
         let plain = name.ends_with(ENDING) && !name.starts_with('.') && !name.contains('%');
-        if matches!(url.scheme(), "http" | "https") && plain { Ok(Self { url, name, checksum }) } else { Err(refused()) }
+        if matches!(url.scheme(), "http" | "https") && plain { Ok(Self { url, name, checksum }) } else { Err(InstallError::Address) }
     }
 }
 

@@ -342,7 +342,9 @@ fn variable(key: &str) -> String {
 /// True for keys whose values are hidden, even if they are invalid.
 pub(crate) fn is_secret_key(path: &str) -> bool {
     let lower = path.to_ascii_lowercase();
-    ["token", "secret", "auth.users", "password"].iter().any(|part| lower.contains(part)) && lower != "tokenauthon"
+    let is_receiver = lower.starts_with("alerts.receivers") && lower.ends_with("url");
+    is_receiver
+        || ["token", "secret", "auth.users", "password", "plugin.env"].iter().any(|part| lower.contains(part)) && lower != "tokenauthon"
 }
 
 /// Collects (key, text, is secret) for every field.

@@ -73,10 +73,7 @@ impl Activation {
             match self.once(&buckets, owner).await {
                 Ok(()) | Err(ActivateError::Ended) => return,
                 Err(ActivateError::Call(err)) if err.code() == Code::Fenced => {
-                    tracing::error!(
-                        ?owner,
-                        "the buckets stay closed: the cluster knows a newer owner than the one in the node table"
-                    );
+                    tracing::error!(?owner, "the buckets stay closed: the cluster knows a newer owner than the one in the node table");
                 }
                 Err(err) => tracing::warn!(%err, source = ?std::error::Error::source(&err), "buckets cannot be opened yet"),
             }

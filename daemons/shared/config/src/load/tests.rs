@@ -217,6 +217,12 @@ fn json_round_trip_keeps_everything_and_entries_hide_secrets() {
 }
 
 #[test]
+fn a_refused_environment_of_plugins_is_not_shown() {
+    let problems = yaml("plugin: {env: [DB_PASS=hunter2, OOPS]}").unwrap_err().to_string();
+    assert!(problems.contains("plugin.env") && !problems.contains("hunter2"), "{problems}");
+}
+
+#[test]
 fn a_configuration_of_another_version_is_read() {
     let config = yaml("addr: tcp://0.0.0.0:7100").unwrap().config;
     let other = config.to_json().replace("gateway.pingAfter", "some.other");

@@ -198,6 +198,7 @@ fn exit_of(error: &OpenError) -> Exit {
         | OpenError::Vacant(_)
         | OpenError::Unnamed
         | OpenError::TakenOut { .. }
+        | OpenError::Store(wk_store::OpenError::Format { .. })
         | OpenError::Restore(RestoreError::Settings { .. } | RestoreError::Log { .. } | RestoreError::State { .. })
         // A restart does not bring the lost data back.
         | OpenError::Store(wk_store::OpenError::Loss { .. }) => Exit::BadConfig,

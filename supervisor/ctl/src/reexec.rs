@@ -26,11 +26,12 @@ pub(crate) async fn run(dir: &Path, output: Output) -> Result<Exit, Failure> {
     let before = client.hello(pb::HelloRequest::default()).await?.into_inner();
     let ready = ready(&mut client).await?;
     // Use a longer timeout, because the trial of the new binary takes time.
-    if let Ok(refused) = find::dial(dir, TIMEOUT).await?.reexec(pb::ReexecRequest {}).await {
-        let pb::ReexecReply { code, message } = refused.into_inner();
-        return Err(Failure::told(code, message));
+    match find::dial(dir, TIMEOUT).await?.reexec(pb::ReexecRequest {}).await.map(tonic::Response::into_inner) {
+        Ok(pb::ReexecReply { code, message }) => return Err(Failure::told(code, message)),
+        Err(status) if status.code() == tonic::Code::PermissionDenied => return Err(status.into()),
+        // The connection has ended, either because the binary was exchanged or because the supervisor is gone.
+        Err(_) => {}
     }
-    // The connection has ended, either because the binary was exchanged or because the supervisor is gone.
     let after = tokio::time::timeout(TIMEOUT, successor(dir, before.exec, &ready)).await;
     let after = after.map_err(|_| Failure::new(Exit::Bug, "the supervisor does not answer after the exchange"))??;
     let value = serde_json::json!({ "code": 0, "pid": after.pid, "before": before.version, "version": after.version });

@@ -263,6 +263,7 @@ async fn row_69_a_peer_without_the_role_is_refused_and_noted() {
     assert_eq!(as_nobody(65534, &["status"]).status.code(), Some(0), "a viewer may look");
     let stop = as_nobody(65534, &["stop"]);
     assert_eq!(stop.status.code(), Some(77), "{stop:?}");
+    assert_eq!(as_nobody(65534, &["reexec"]).status.code(), Some(77));
     assert_eq!(as_nobody(65533, &["status"]).status.code(), Some(77), "without the group, even status is refused");
     let denied = event(&node, "denied", |e| e["kind"] == "denied").await;
     assert!(

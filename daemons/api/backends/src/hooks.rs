@@ -220,7 +220,7 @@ impl Desk {
             }
         } else if self.breaker.failed(Instant::now()) {
             self.metrics.hook_away.set(1);
-            tracing::error!(instead = ?self.silence, "the hook does not answer: messages go on without it until it does (hooks.beforeSend.onTimeout)");
+            tracing::error!(instead = ?self.silence, "the hook does not answer: until it does, hooks.beforeSend.onTimeout decides about messages");
         }
         for (asker, said) in done {
             self.answer(asker, said);

@@ -77,7 +77,7 @@ impl Sender for GrpcSender {
                 if !post.apart {
                     self.leave(number);
                 }
-                Err(SenderError::Late)
+                Err(SenderError::Late(WEBHOOK_CALL_TIMEOUT))
             }
         }
     }
@@ -176,7 +176,7 @@ mod tests {
         let send = async || sender.send(&post("msg.notify", &b"[1]"[..])).await;
         send().await.unwrap();
         silent.send_replace(true);
-        assert!(matches!(send().await, Err(SenderError::Late)));
+        assert!(matches!(send().await, Err(SenderError::Late(WEBHOOK_CALL_TIMEOUT))));
         send().await.unwrap();
         assert_eq!(backend.seen.lock().len(), 2);
     }

@@ -36,9 +36,8 @@ pub enum SenderError {
     /// The request failed.
     #[error("http")]
     Http(#[source] reqwest::Error),
-    /// No answer within [`WEBHOOK_TOTAL_TIMEOUT`].
-    #[error("no answer within {} s", WEBHOOK_TOTAL_TIMEOUT.as_secs())]
-    Late,
+    #[error("no answer within {} s", .0.as_secs())]
+    Late(Duration),
     /// The backend answered with a status that is not a success.
     #[error("backend answered {status}{hint}", status = .0, hint = if (201..300).contains(.0) { ": only 200 counts" } else { "" })]
     Status(u16),
@@ -79,7 +78,7 @@ pub enum SenderError {
 impl SenderError {
     /// Whether there was no answer, neither from the backend nor from a proxy in front of it.
     pub fn is_silence(&self) -> bool {
-        matches!(self, Self::Client(_) | Self::Http(_) | Self::Late | Self::Grpc { code: Code::Unavailable, .. })
+        matches!(self, Self::Client(_) | Self::Http(_) | Self::Late(_) | Self::Grpc { code: Code::Unavailable, .. })
     }
 
     /// Returns what the error means for the messages (`docs/protocol/webhooks.md` §8).
@@ -89,7 +88,7 @@ impl SenderError {
             Self::Http(err) if err.is_connect() => Trouble::Away,
             Self::Status(413) => Trouble::TooLarge,
             // The network, a proxy or the backend may handle a smaller body in time.
-            Self::Late | Self::Busy { status: 408 | 504, .. } => Trouble::TooMuch,
+            Self::Late(_) | Self::Busy { status: 408 | 504, .. } => Trouble::TooMuch,
             Self::Status(400..=500) | Self::Refused => Trouble::Refused,
             Self::Grpc { code, is_answer, .. } => grpc_trouble(*code, *is_answer),
             // A broken connection, or a 502 of a proxy, may mean that this body crashes the backend.
@@ -275,8 +274,13 @@ impl Sender for HttpSender {
         }
         let sent = request.send().await;
         // A timeout while connecting does not depend on the body.
-        let response = sent
-            .map_err(|err| if err.is_timeout() && !err.is_connect() { SenderError::Late } else { SenderError::Http(err.without_url()) })?;
+        let response = sent.map_err(|err| {
+            if err.is_timeout() && !err.is_connect() {
+                SenderError::Late(WEBHOOK_TOTAL_TIMEOUT)
+            } else {
+                SenderError::Http(err.without_url())
+            }
+        })?;
         let status = response.status().as_u16();
         // The query may contain a key.
         let place = |to: &HeaderValue| String::from_utf8_lossy(to.as_bytes()).split('?').next().unwrap_or_default().to_owned();

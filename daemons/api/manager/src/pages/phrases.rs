@@ -189,8 +189,14 @@ mod tests {
     #[test]
     fn all_that_a_webhook_answers_is_known() {
         let moved = SenderError::Moved { status: 302, to: "/login".into() };
-        let answers =
-            [SenderError::Late, SenderError::Status(204), SenderError::Status(500), SenderError::Refused, SenderError::Broken(200), moved];
+        let answers = [
+            SenderError::Late(std::time::Duration::from_secs(30)),
+            SenderError::Status(204),
+            SenderError::Status(500),
+            SenderError::Refused,
+            SenderError::Broken(200),
+            moved,
+        ];
         for text in answers.map(|answer| answer.to_string()) {
             assert_ne!(Lang::Chinese.quoted(&text), text);
         }

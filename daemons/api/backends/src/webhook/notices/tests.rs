@@ -112,7 +112,7 @@ impl Sender for Sink {
         let body = String::from_utf8(post.body.to_vec()).unwrap();
         if self.hangs.load(Ordering::Relaxed) {
             sleep(Duration::from_secs(30)).await;
-            return Err(SenderError::Late);
+            return Err(SenderError::Late(Duration::from_secs(30)));
         }
         if self.away.load(Ordering::Relaxed) {
             return Err(SenderError::Busy { status: 502, retry_after: None });

@@ -223,6 +223,7 @@ pub async fn delete(node: &dyn Node, request: ChannelDelete) -> Result<Status, A
     if request.channel_id.is_empty() {
         return Ok(Status::OK);
     }
+    let _turn = crate::bars::turn(target.id()).await;
     let Some(mut row) = target.info(node).await.map_err(|err| internal("查询频道信息失败！", &err))? else {
         return Ok(Status::OK);
     };

@@ -144,6 +144,7 @@ impl Sessions {
             channels = old.channels;
             conn.asleep = old.asleep;
             conn.unacked = old.unacked;
+            conn.listed = old.listed;
             conn.commands = old.commands;
             conn.recent = old.recent;
             conn.hears_edits = old.hears_edits;

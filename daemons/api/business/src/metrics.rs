@@ -208,7 +208,7 @@ impl ApiMetrics {
                 &VERDICTS,
             ),
             hook_seconds: metrics.histogram("wk_api_hook_seconds", "Time of a request to hooks.beforeSend. Unit: s.", LATENCY_BUCKETS_S),
-            hook_away: metrics.gauge("wk_api_hook_away", "1 while hooks.beforeSend does not answer, and messages go on without it."),
+            hook_away: metrics.gauge("wk_api_hook_away", "1 while hooks.beforeSend does not answer, and is not asked about messages."),
             hook_last: LastAnswer::default(),
             datasource_last: LastAnswer::default(),
             datasource_away: metrics.gauge("wk_api_datasource_away", "1 while the datasource does not answer."),

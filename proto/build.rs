@@ -1,4 +1,4 @@
-//! Generates the Rust side of every contract, in pure Rust: no protoc needed.
+//! Generates Rust code for all `.proto` files. It does not need `protoc`.
 
 use std::error::Error;
 use std::path::Path;
@@ -21,7 +21,7 @@ const FILES: [&str; 15] = [
     "wkplugin/plugin.proto",
 ];
 
-/// What nodes say to each other.
+/// Protocol between nodes.
 const PEERS: &str = "wk/peer/v1/peer.proto";
 const SAVED: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
 
@@ -31,7 +31,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         assert!(Path::new(file).exists(), "{file} is missing");
     }
     let files = protox::compile(FILES.into_iter().chain([PEERS]), ["."])?;
-    // Payload-carrying fields stay `Bytes` from the socket to the parser: no copy.
+    // Fields with payloads are `Bytes`, so that they are not copied between the socket and the parser.
     tonic_prost_build::configure()
         .bytes(".wk.link.v1")
         .bytes(".wk.gateway.v1")
@@ -40,7 +40,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".wk.api.v1.Response.body")
         .bytes(".wkplugin")
         .bytes(".wk.plugin.v1")
-        // One order of bytes, for tests.
+        // Sorted maps always encode to the same bytes, which tests compare.
         .btree_map(".wkplugin")
         .bytes(".wk.cluster.v1.AppendRequest")
         .bytes(".wk.cluster.v1.ImportRequest")
@@ -51,14 +51,15 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".wk.cluster.v1.Recent")
         .bytes(".wk.cluster.v1.FindReply")
         .bytes(".wk.cluster.v1.Found")
-        // Keys are in no log.
+        // TLS keys must not appear in logs.
         .skip_debug([".wk.gateway.v1.TlsKeys"])
-        // What the api keeps of an import, and `wkctl import -o json` prints.
+        // The api stores the state of an import as JSON, and `wkctl import -o json` prints it.
         .type_attribute(".wk.api.v1.ImportState", SAVED)
         .type_attribute(".wk.api.v1.ImportRow", SAVED)
         .type_attribute(".wk.api.v1.ImportLeft", SAVED)
         .type_attribute(".wk.api.v1.ImportEnd", SAVED)
-        // What `wkctl -o json` prints and the event file says; codes and messages of refusals are printed otherwise.
+        // JSON for `wkctl -o json` and for the event file. Codes and messages of refusals are skipped, because `wkctl` prints them
+        // separately.
         .type_attribute(".wk.supervisor.v1", "#[derive(serde::Serialize)]")
         .type_attribute(".wk.supervisor.v1.Event", "#[derive(serde::Deserialize)] #[serde(default)]")
         .field_attribute(".wk.supervisor.v1.PlanReply.code", "#[serde(skip)]")

@@ -1,16 +1,16 @@
-//! Bans and mutes end by themselves: each reader compares their end with its clock, so that no process has to be there at that time.
+//! Expiry of bans and mutes. Each reader compares the end time with its own clock, so no process has to remove them when they expire.
 
 use crate::cluster::v1::{Bar, ChannelInfoRow};
 
 impl Bar {
-    /// Its time has come.
+    /// Whether the ban or mute has expired.
     pub fn is_over(&self, now_ms: i64) -> bool {
         self.until_ms != 0 && self.until_ms <= now_ms
     }
 }
 
 impl ChannelInfoRow {
-    /// The row as it holds at this time: without a ban or mute that is over. Unit: ms since 1970.
+    /// Returns the row without bans and mutes that have expired at `now_ms` (ms since 1970).
     #[must_use]
     pub fn at(mut self, now_ms: i64) -> Self {
         let is_over = |bar: &Option<Bar>| bar.as_ref().is_some_and(|bar| bar.is_over(now_ms));

@@ -1,41 +1,41 @@
-//! Which plugins answer for which users: one list, in the order of the users.
+//! Bindings of users to the plugins that answer their messages. All bindings are members of one list, sorted by user.
 
 use crate::cluster::v1::{ChannelRef, Command, List, ListChange, ListKey, command};
 
-/// The id on which the list hangs.
+/// Channel id and routing id under which the list is stored.
 const PLACE: &str = "plugins";
 
-/// A user and a plugin that answers for him.
+/// A user and a plugin that answers messages to this user.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Binding {
     /// The user.
     pub uid: String,
-    /// Number of the plugin.
+    /// Number (unique name) of the plugin, such as `wk.plugin.search`.
     pub no: String,
 }
 
 impl Binding {
-    /// The list.
+    /// Key of the list of all bindings.
     pub fn list() -> ListKey {
         ListKey { list: List::Plugins.into(), channel: Some(ChannelRef { id: PLACE.to_owned(), r#type: 0 }) }
     }
 
-    /// What stands before the bindings of a user, for a scan.
+    /// Common prefix of all list members of a user. A scan for the user's bindings starts after it.
     pub fn before(uid: &str) -> String {
         format!("{uid}\0")
     }
 
-    /// Reads a member of the list.
+    /// Parses a member of the list.
     pub fn parse(member: &str) -> Option<Self> {
         member.rsplit_once('\0').map(|(uid, no)| Self { uid: uid.to_owned(), no: no.to_owned() })
     }
 
-    /// Its member of the list.
+    /// Encodes the binding as a member of the list.
     pub fn member(&self) -> String {
         Self::before(&self.uid) + &self.no
     }
 
-    /// The command that adds it, or removes it. Adding it again renews its time.
+    /// Creates the command that adds or removes the binding. Adding an existing binding updates its timestamp.
     pub fn change(&self, add: bool) -> Command {
         let change = ListChange { list: Some(Self::list()), members: vec![self.member()] };
         let change = if add { command::Change::Add(change) } else { command::Change::Remove(change) };

@@ -1,11 +1,11 @@
-//! What the rows of streams say (`docs/protocol/semantics.md` §13).
+//! Helpers for the stored events of stream messages (`docs/protocol/semantics.md` §13).
 
 use prost::Message as _;
 
 use crate::cluster::v1::{Command, EventStatus, Events, PutRow, RowKey, StreamRow, Table, command};
 
 impl EventStatus {
-    /// The name that backends and clients know; empty before the first delta.
+    /// Name of the status for backends and clients. It is empty before the first delta.
     pub fn name(self) -> &'static str {
         match self {
             Self::Unspecified => "",
@@ -16,14 +16,14 @@ impl EventStatus {
         }
     }
 
-    /// True when no event changes the key any more.
+    /// Whether the status is final, so that later events do not change the event key.
     pub fn is_over(self) -> bool {
         matches!(self, Self::Closed | Self::Error | Self::Cancelled)
     }
 }
 
 impl Events {
-    /// True when there were events and no key takes further ones.
+    /// Whether the stream has event keys, and all of them have a final status.
     pub fn are_over(&self) -> bool {
         !self.keys.is_empty() && self.keys.iter().all(|key| key.status().is_over())
     }
@@ -35,7 +35,7 @@ impl StreamRow {
         RowKey { table: Table::Stream.into(), id: client_msg_no.to_owned(), sub: 0 }
     }
 
-    /// The command that stores it.
+    /// Creates the command that stores this row.
     pub fn put(&self, client_msg_no: &str) -> Command {
         let put = PutRow { key: Some(Self::key(client_msg_no)), value: self.encode_to_vec() };
         Command { routing_id: client_msg_no.to_owned(), change: Some(command::Change::Put(put)) }

@@ -1,6 +1,6 @@
-//! Contracts between processes: generated code of the `.proto` files beside it, and the error codes. No logic.
+//! Contracts between processes: code generated from the `.proto` files of this crate, and a few helpers for its types.
 //!
-//! Packages are versioned; a change that old readers cannot ignore gets a new package.
+//! Packages have versions. A change that old readers cannot ignore needs a new package.
 
 #![expect(
     missing_docs,
@@ -9,10 +9,10 @@
     clippy::missing_errors_doc,
     clippy::too_many_lines,
     clippy::default_trait_access,
-    reason = "generated code; the documentation of fields and units stands in the .proto files"
+    reason = "generated code; fields and units are documented in the .proto files"
 )]
 
-/// The api of a node, for its other processes.
+/// Services that the api offers to the other processes of its node.
 pub mod api {
     pub mod v1 {
         tonic::include_proto!("wk.api.v1");
@@ -26,7 +26,7 @@ pub mod cluster {
     }
 }
 
-/// The api to the gateways: client connections.
+/// Calls from the api to gateways, and the state that a gateway hands over during an upgrade.
 pub mod gateway {
     pub mod v1 {
         tonic::include_proto!("wk.gateway.v1");
@@ -39,14 +39,14 @@ pub mod gateway {
     }
 }
 
-/// Supervisor to daemon: activation, admission, quiesce; metrics and logs.
+/// Calls from the supervisor to daemons: activation, admission, quiesce, metrics and logs.
 pub mod lifecycle {
     pub mod v1 {
         tonic::include_proto!("wk.lifecycle.v1");
     }
 }
 
-/// Message path streams.
+/// Links: the streams that carry messages between daemons.
 pub mod link {
     pub mod v1 {
         tonic::include_proto!("wk.link.v1");
@@ -60,14 +60,14 @@ pub mod node {
     }
 }
 
-/// Nodes to each other.
+/// Protocol between the cluster daemons of different nodes.
 pub mod peer {
     pub mod v1 {
         tonic::include_proto!("wk.peer.v1");
     }
 }
 
-/// Plugins, for the api, operators and workers.
+/// Management of plugins, served by the plugin host.
 pub mod plugin {
     pub mod v1 {
         tonic::include_proto!("wk.plugin.v1");
@@ -81,7 +81,7 @@ pub mod supervisor {
     }
 }
 
-/// Control calls on the owners of keys.
+/// Control calls to the worker that owns a user or channel.
 pub mod worker {
     pub mod v1 {
         tonic::include_proto!("wk.worker.v1");
@@ -93,7 +93,7 @@ pub mod wkhook {
     tonic::include_proto!("wkhook");
 }
 
-/// What plugins and their host say to each other.
+/// Protocol between plugins and the plugin host.
 pub mod wkplugin {
     tonic::include_proto!("wkplugin");
 }

@@ -12,10 +12,10 @@ use crate::workspace::root;
 /// Address of the database.
 const DATABASE: &str = "https://github.com/RustSec/advisory-db";
 
-/// Fails if a package has a known vulnerability. `database`: a copy of the database, for a machine that cannot reach the original.
+/// Fails if a package has a known vulnerability. `database`: a local copy of the database, for a machine that cannot download it.
 pub(crate) fn check(database: Option<&Path>) -> anyhow::Result<()> {
     let installed = Command::new("cargo").args(["audit", "--version"]).output().context("run cargo")?;
-    ensure!(installed.status.success(), "weaknesses of packages are looked up by cargo-audit:\n  cargo install --locked cargo-audit");
+    ensure!(installed.status.success(), "cargo-audit is needed to check for vulnerabilities:\n  cargo install --locked cargo-audit");
     let mut audit = Command::new("cargo");
     audit.args(["audit", "--file", "Cargo.lock"]).current_dir(root());
     if let Some(database) = database {
@@ -24,10 +24,10 @@ pub(crate) fn check(database: Option<&Path>) -> anyhow::Result<()> {
     }
     ensure!(
         audit.status()?.success(),
-        "a package has a known weakness, or the database was not reached. Take a newer version of the package (cargo update -p NAME), or list the \
-         advisory in .cargo/audit.toml with the reason why it does not concern us. Without a way to the database: `git clone {DATABASE}` \
+        "a package has a known vulnerability, or the database is unreachable. Update the package (cargo update -p NAME), or list the \
+         advisory in .cargo/audit.toml with the reason why it does not concern us. On an offline machine: run `git clone {DATABASE}` \
          on another machine, copy the folder, and add --advisories FOLDER"
     );
-    say("no package has a known weakness");
+    say("no package has a known vulnerability");
     Ok(())
 }

@@ -40,7 +40,7 @@ pub(crate) struct Options {
     /// Lines added to the node's configuration
     #[arg(long, default_value = "", global = true)]
     config: String,
-    /// Use the binaries that are there, build nothing
+    /// Use the existing binaries without building them
     #[arg(long, global = true)]
     no_build: bool,
 }
@@ -49,21 +49,21 @@ pub(crate) struct Options {
 enum What {
     /// Durable SEND, SENDACK, RECV, RECVACK between pairs
     Send {
-        /// Connections
+        /// Number of connections
         #[arg(long, default_value_t = 1000)]
         connections: usize,
-        /// Messages under way per connection
+        /// Messages in flight per connection
         #[arg(long, default_value_t = 1)]
         in_flight: usize,
-        /// Plain payload. Unit: bytes
+        /// Size of the payload before encryption. Unit: bytes
         #[arg(long, default_value_t = 128)]
         payload: usize,
     },
-    /// A lone message, then 64 in flight on 64 connections
+    /// Latency of a single message, and of 64 messages in flight on 64 connections
     Latency,
-    /// A quiet node: messages that come alone, one a second, none, and pages of history
+    /// Costs on a quiet node: a single message, one message a second, idle time, a page of history
     Lone {
-        /// Folder with the programs of another build, measured in turns with ours
+        /// Folder with the programs of another build, to be measured alternately with this build
         #[arg(long, value_name = "DIR")]
         against: Option<PathBuf>,
     },
@@ -73,27 +73,27 @@ enum What {
     Echo,
     /// User memory of an idle connection, binary TCP and WebSocket
     Idle,
-    /// 10,000 clients while the gateway gets another program: how long they wait
+    /// How long 10,000 clients wait while the gateway's program is replaced
     Exchange,
     /// Cold start to ready: empty, and with 1,000,000 messages in 10,000 channels after a clean stop
     Start,
     /// 1,024 slot groups: start, idle CPU, memory
     Groups,
-    /// CPU of `/conversation/sync` against the number of conversations
+    /// CPU time of `/conversation/sync` for different numbers of conversations
     Conversations,
-    /// CPU of what apps request when they are opened: login, conversations, commands, history
+    /// CPU time of the requests that an app sends when it is opened: login, conversations, commands, history
     Opening {
-        /// Program of the original server, measured in turns with ours
+        /// Program of the original server, to be measured alternately with this build
         #[arg(long, value_name = "FILE")]
         original: Option<PathBuf>,
     },
-    /// What a message costs with no, one and three plugins
+    /// Cost of a message with 0, 1 and 3 plugins
     Plugins,
-    /// CPU per message against the number of connections and of channels
+    /// CPU time per message for different numbers of connections and channels
     Sizes,
     /// Pages of the manager, with 100 and with many users and channels
     Pages {
-        /// Users, and channels, of the large node
+        /// Number of users, and also of channels, on the large node
         #[arg(long, default_value_t = 100_000)]
         many: u32,
     },

@@ -31,10 +31,10 @@ const PATIENCE_S: &str = "2400";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Release profile
+    /// Use the release profile
     #[arg(long)]
     release: bool,
-    /// In a virtual machine, with every controller of control groups: limits are tested too
+    /// Boot a virtual machine instead of a container, which also tests the limits of control groups
     #[arg(long)]
     vm: bool,
 }
@@ -42,7 +42,7 @@ pub(crate) struct Options {
 /// Builds the package, boots, and shows the output of the script.
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     if let Some(reason) = missing(options.vm) {
-        bail!("this machine cannot boot another one: {reason}");
+        bail!("the boot test cannot run on this machine: {reason}");
     }
     let work = tempfile::tempdir()?;
     let (input, output) = (work.path().join("in"), work.path().join("out"));
@@ -55,7 +55,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     fs::write(input.join("wk-boot.service"), UNIT.replace("LOG", if options.vm { vm::LOG_DEVICE } else { "/wk/out/log" }))?;
     let began = Instant::now();
     let booted = if options.vm { vm::boot(&tree, work.path()) } else { boot(&tree, work.path()) };
-    // A serial console ends lines with two characters.
+    // A serial console ends lines with CR and LF.
     let log = String::from_utf8_lossy(&fs::read(output.join("log")).unwrap_or_default()).replace('\r', "");
     say(log.trim_end());
     say(&format!("up for {:.0} s", began.elapsed().as_secs_f64()));
@@ -92,7 +92,7 @@ fn missing(vm: bool) -> Option<String> {
 /// Boots the file tree with a temporary layer over it. Returns when it has powered off.
 fn boot(tree: &Path, work: &Path) -> anyhow::Result<()> {
     let bind = |kind: &str, from: &str, to: &str| format!("--{kind}={}:{to}", work.join(from).display());
-    let bar = spinner("booting Debian, running both ways");
+    let bar = spinner("booting Debian, testing both sets of units");
     let mut command = Command::new("timeout");
     command.args(["--kill-after=10", PATIENCE_S, "systemd-nspawn", "--quiet", "--boot", "--private-network", "--volatile=overlay"]);
     command.args(["--register=no", "--keep-unit", &format!("--machine=wkboot{}", std::process::id())]).arg("--directory").arg(tree);

@@ -46,14 +46,14 @@ send() {
   # The message was acknowledged, but is not in the history. Find out whether it is late or lost.
   local missed; missed=$(cat /tmp/history)
   for _ in $(seq 50); do in_history "$text" && break; sleep 0.2; done
-  fail "message $1 is not in the history but $(grep -q "$text" /tmp/history && echo later || echo never): $missed"
+  fail "message $1 was missing in the history ($(grep -q "$text" /tmp/history && echo late || echo lost)): $missed"
 }
 in_history() { until_ok 20 history; grep -q "$1" /tmp/history; }
 history() {
   http 5001 POST /channel/messagesync '{"login_uid":"ben","channel_id":"ann","channel_type":1,"limit":100}' >/tmp/history 2>&1
   head -n 1 /tmp/history | grep -q ' 200 '
 }
-# A client that stays connected during the whole test. Its input is in /tmp/client.
+# A client that stays connected across several steps. The data that it receives is written to /tmp/client.
 pings=100
 client_begin() {
   exec 7<>/dev/tcp/127.0.0.1/5100 || fail "no connection"
@@ -140,14 +140,14 @@ systemd-analyze verify --man=no /usr/lib/systemd/system/wukongim.{service,target
 ! systemctl -q is-active wukongim.service || fail "runs before it was started"
 limits_configure
 [ -e /run/systemd/generator/wukongim.target.d/50-configuration.conf ] || fail "the generator made nothing: $(ls -R /run/systemd/generator)"
-# Keys that were new in systemd 254 must be set there, and must be missing in older versions.
+# Keys that were added in systemd 254 must be set from that version on, and must be missing in older versions.
 [ "$(systemctl --version | awk 'NR == 1 { print $2 }')" -ge 254 ] && new=supervisor || new=
 [ "$(systemctl show -P DelegateSubgroup wukongim)" = "$new" ] || fail "the supervisor's group is '$(systemctl show -P DelegateSubgroup wukongim)', not '$new'"
 [ -n "$new" ] || ! ls /run/systemd/generator/*/50-254.conf 2>/dev/null || fail "keys that this systemd does not know"
 ! journalctl --no-pager -b _PID=1 | grep -E '(wukongim|wk-).*(Unknown|ignoring|Failed to parse)' || fail "systemd does not like the units"
 exits 69 'systemctl start wukongim' wkctl status
 
-step "check: judged as the unit runs it, by root, before anything runs"
+step "check: run by root before the first start, it uses the settings of the unit"
 find / -xdev ! -path '/proc/*' ! -path '/tmp/*' 2>/dev/null | sort >/tmp/before
 exits 0 'wukongim, by /usr/lib/systemd/system/wukongim.service' wksupervisor check --config /etc/wukongim/wukongim.yaml
 cat /tmp/said
@@ -174,7 +174,7 @@ client_begin
 
 exits 0 'a supervisor runs this node' wksupervisor check --config /etc/wukongim/wukongim.yaml
 
-step "supervisor: a leaf for each daemon in the delegated part of the tree"
+step "supervisor: each daemon has its own control group below the delegated one"
 group=/sys/fs/cgroup$(systemctl show -P ControlGroup wukongim)
 echo "controllers of the unit: '$(cat "$group/cgroup.controllers")', of its leaves: '$(cat "$group/cgroup.subtree_control")'"
 echo "the supervisor is in $(sed -n 's/^0:://p' "/proc/$(main_pid wukongim)/cgroup")"
@@ -187,7 +187,7 @@ wkctl status --wide | grep -i cgroup && wkctl status -o json | grep -q '"contain
 runuser -u wukongim -- wksupervisor check --config /etc/wukongim/wukongim.yaml | tee /tmp/check | grep -i cgroup
 [ -s /tmp/check ] || fail "check says nothing"
 
-step "supervisor: members of the group use wkctl, others hear how to become one"
+step "supervisor: members of the group use wkctl, other users are told how to join the group"
 useradd -m -G wukongim-adm alice && useradd -m bob || fail "useradd"
 runuser -u alice -- wkctl status >/dev/null || fail "a member may not look"
 before=$(of_ours -o -f wk-plugin-host)
@@ -198,7 +198,7 @@ for path in /run/wukongim/1001/h /run/wukongim/1001/state /run/wukongim/1001/nod
 done
 exits 77 'usermod -aG wukongim-adm' runuser -u bob -- wkctl status
 exits 77 'needs the role' runuser -u bob -- wkctl restart plugin-host
-usermod -aG wukongim-adm bob && runuser -u bob -- wkctl status >/dev/null || fail "what it says does not help"
+usermod -aG wukongim-adm bob && runuser -u bob -- wkctl status >/dev/null || fail "the suggested command does not help"
 gpasswd -d bob wukongim-adm >/dev/null
 
 step "supervisor: wkctl scale, roll, stop and start"
@@ -209,7 +209,7 @@ supervisor=$(main_pid wukongim)
 wkctl stop || fail "stop"
 exits 3 'down' wkctl status
 wkctl start || fail "start"
-[ "$(main_pid wukongim)" = "$supervisor" ] || fail "the supervisor is another one"
+[ "$(main_pid wukongim)" = "$supervisor" ] || fail "the supervisor was restarted"
 client_end; client_begin
 send 1b
 
@@ -222,7 +222,7 @@ done
 client_alive
 send 2
 
-step "supervisor: kill -9 of the supervisor, the daemons stay, the listeners are its successor's"
+step "supervisor: kill -9 of the supervisor, the daemons keep running, the next supervisor gets the listeners"
 before=$(pids); supervisor=$(main_pid wukongim)
 arrivals
 kill -9 "$supervisor"
@@ -242,7 +242,7 @@ client_begin
 send 3
 limits_stand
 
-step "supervisor: stands still (SIGSTOP), the watchdog ends it, the daemons stay"
+step "supervisor: hangs (SIGSTOP), the watchdog ends it, the daemons keep running"
 before=$(pids); supervisor=$(main_pid wukongim)
 kill -STOP "$supervisor"
 until_ok 60 new_main_pid wukongim "$supervisor"
@@ -252,7 +252,7 @@ journal -u wukongim | grep -q 'Watchdog timeout' || fail "it was not the watchdo
 client_alive
 limits_stand
 
-step "supervisor: want of memory in a daemon that it has adopted, and in one of its own"
+step "supervisor: out of memory in an adopted daemon, then in one that it has started itself"
 limits_kill_for_memory
 limits_kill_for_memory
 client_alive
@@ -305,7 +305,7 @@ systemctl stop wukongim || fail "stop"
 [ "$(systemctl show -P Result wukongim)" = success ] || fail "result $(systemctl show -P Result wukongim)"
 nothing_left
 
-step "the next start is on the backup"
+step "restore the backup for the next start"
 ! systemctl start wukongim-backup 2>/dev/null || fail "there is a backup of a node that does not run"
 systemctl --failed | grep -q wukongim-backup || fail "a backup that failed is not seen"
 systemctl reset-failed wukongim-backup
@@ -331,7 +331,7 @@ for name in worker-user@0 worker-channel@0 worker-push@0 plugin-host api cluster
   until_ok 30 new_main_pid "wk-$name" "$before"
 done
 for pool in user channel push; do
-  journal -u wk-worker-$pool@0 | grep -q 'last_end=Killed' || fail "the next life of worker $pool was not told that the last one was killed"
+  journal -u wk-worker-$pool@0 | grep -q 'last_end=Killed' || fail "the new $pool worker was not told that the previous one was killed"
 done
 client_alive
 client_end
@@ -340,7 +340,7 @@ until_ok 30 new_main_pid wk-gateway "$before"
 until_ok 20 answers_200 5300 GET /readyz
 send 5
 
-step "units: want of memory"
+step "units: out of memory"
 limits_kill_unit
 send 5b
 
@@ -365,23 +365,23 @@ for pool in user channel push; do
   wkctl scale worker.$pool=1 || fail "wkctl scale back"
   took=$((SECONDS - began))
   ! systemctl -q is-active wk-worker-$pool@1 || fail "the second $pool worker still runs"
-  journal -u wk-worker-$pool@1 | grep -q ' leaving' || fail "it did not hand its share over"
-  ! journalctl --no-pager -u wk-worker-$pool@1 | grep 'nobody has taken the share over' || fail "nobody took the share of $pool over"
+  journal -u wk-worker-$pool@1 | grep -q ' leaving' || fail "the second $pool worker did not hand over its buckets"
+  ! journalctl --no-pager -u wk-worker-$pool@1 | grep 'nobody has taken the share over' || fail "no $pool worker took over the buckets"
   [ $took -lt $((8 * slow)) ] || fail "it took $took s"
 done
 for verb in 'roll worker' 'why api' 'events' 'reload' 'reexec' 'analyze'; do
-  wkctl $verb >/tmp/said 2>&1 && fail "wkctl $verb is the supervisor's"
+  wkctl $verb >/tmp/said 2>&1 && fail "wkctl $verb succeeded without a supervisor"
   grep -q 'works only with the supervisor' /tmp/said || fail "wkctl $verb says: $(cat /tmp/said)"
 done
 wkctl status -o json | grep -q '"overall": "ready"' || fail "wkctl status -o json"
 wkctl logs -n 3 cluster | grep -q . || fail "wkctl logs"
 before=$(main_pid wk-api)
 wkctl restart api || fail "wkctl restart"
-[ "$(main_pid wk-api)" != "$before" ] || fail "the api is the same"
+[ "$(main_pid wk-api)" != "$before" ] || fail "the api was not restarted"
 send 6
 client_alive
 
-step "units: what is stopped by name stays stopped, whatever clients do"
+step "units: a stopped daemon is not started by new connections"
 client_end
 for name in gateway:5100 api:5001; do
   port=${name#*:} name=${name%:*}
@@ -393,7 +393,7 @@ for name in gateway:5100 api:5001; do
 done
 until_ok 20 eval 'wkctl status >/dev/null'
 
-step "units: a daemon that refuses its configuration is not begun again by connections"
+step "units: a daemon that refuses its configuration is not restarted by new connections"
 configure 'webhook: {httpAddr: "nowhere"}'
 ! systemctl restart wk-api 2>/dev/null || fail "the api takes a configuration that it cannot serve"
 until_ok 10 eval '! knocks 5001'
@@ -443,7 +443,7 @@ send 6c
 client_end
 exits 64 'workers.channel is 2' wkctl scale worker.channel=1
 
-step "units: a third one that systemd was not told of is named, with the command"
+step "units: if systemd does not know a third worker, the status names it and the command to start it"
 configure 'workers: {channel: 3}'
 wkctl stop || fail "wkctl stop"
 exits 0 'systemctl daemon-reload' wksupervisor check --config /etc/wukongim/wukongim.yaml
@@ -464,7 +464,7 @@ systemctl daemon-reload && systemctl stop wukongim.target || fail "stop"
 for name in quiesce $SLOTS worker-channel@1 worker-channel@2; do until_ok 30 eval "! systemctl -q is-active 'wk-$name'"; done
 nothing_left
 
-step "the other way keeps the data, and one excludes the other"
+step "switching to the supervisor keeps the data and stops the units"
 systemctl start wukongim.target && systemctl start wukongim || fail "start"
 ! systemctl -q is-active wukongim.target || fail "both run"
 until_ok 20 answers_200 5300 GET /readyz

@@ -42,8 +42,9 @@ impl Profile {
     }
 }
 
-/// Builds all programs of a node and the packages `extra`. Returns their folder. It uses one cargo call, so that features are resolved only
-/// once. If tests are built too, build those of the whole workspace, because another selection would compile everything a second time.
+/// Builds all programs of a node and the packages `extra`, and returns their folder. It uses one cargo call, so that features are resolved
+/// only once. The development profile builds the whole workspace, as the tests do, because another selection would compile everything
+/// again.
 pub(crate) fn programs(root: &Path, profile: Profile, extra: &[&str]) -> anyhow::Result<PathBuf> {
     build(root, profile, extra, &[])?;
     Ok(folder(&target(root), profile))

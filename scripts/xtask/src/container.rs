@@ -1,5 +1,5 @@
-//! Tests the container image. It is built from the Dockerfile with the programs of this machine, and runs with Docker's default
-//! restrictions, as a compose file of the original would start it.
+//! Tests the container image. It is built from the Dockerfile, with programs compiled on this machine. It runs with Docker's default
+//! restrictions, and with the settings from a compose file of the original.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -36,15 +36,15 @@ const ORIGINAL_ENV: &str = "WK_CLUSTER_NODEID=1001 WK_MODE=release WK_STRESS=tru
 /// Request for a WebSocket.
 const UPGRADE: &[u8] = b"GET / HTTP/1.1\r\nHost: wukongim\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
 Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n";
-/// Timeout for its answer.
+/// Timeout for the answer to [`UPGRADE`].
 const PATIENCE: Duration = Duration::from_secs(20);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Release profile
+    /// Use the release profile
     #[arg(long)]
     release: bool,
-    /// Instead of the checks: starts the three nodes of compose.cluster.yaml and kills the one that serves
+    /// Test a cluster instead: start the three nodes of compose.cluster.yaml, then kill the serving node
     #[arg(long)]
     cluster: bool,
 }
@@ -103,7 +103,7 @@ fn drained(node: &mut Node) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Tests the life of a service in such a compose file: it starts, is healthy, is used from outside, is killed, starts again, and stops.
+/// Tests a container with the settings of the original's compose file: start, health check, requests from outside, kill, restart and stop.
 fn compose(image: &Image, setup: &Setup) -> anyhow::Result<()> {
     let setup = Setup { env: ORIGINAL_ENV.split_whitespace().map(str::to_owned).collect(), ..setup.clone() };
     // If the file to mount is missing, Docker creates a folder with its name.
@@ -164,8 +164,8 @@ fn stored(node: &Node) -> anyhow::Result<Vec<u64>> {
     Ok(messages.iter().filter_map(|m| m.get("message_id").and_then(Value::as_u64)).collect())
 }
 
-/// Tests a configuration file at the place where the original expects it, mounted like a secret. Its addresses must be used, and its
-/// folder, which is that of the original's sample, must be kept.
+/// Tests a configuration file that is mounted like a secret, at the path where the original expects it. The node must use the addresses in
+/// the file. Its relative `rootDir`, as in the original's sample file, must end up on the volume.
 fn settings(image: &Image, setup: &Setup) -> anyhow::Result<()> {
     let file = setup.volume.with_extension("yaml");
     fs::write(&file, "mode: \"release\"\nrootDir: \"./wukongimdata\"\nhttpAddr: \"0.0.0.0:5009\"\nmanagerToken: secret\n")?;
@@ -190,7 +190,8 @@ fn curl(node: &Node, place: &str, arguments: &[&str]) -> anyhow::Result<String> 
 mod tests {
     use super::*;
 
-    /// The configuration is on the volume, where the node may write it.
+    /// Runs the entrypoint with a configuration that names folders on the volume, on another mount, and in the image. Then prints their
+    /// owners.
     const NAMED: &str = r#"
         mkdir -p bin home/wukongim/old mounted image/old
         touch home/wukongim/old/file image/old/file
@@ -206,7 +207,7 @@ mod tests {
     #[test]
     fn the_entrypoint_gives_the_node_no_folder_of_the_image() {
         if !nix::unistd::geteuid().is_root() {
-            return eprintln!("skipped: only root gives folders away");
+            return eprintln!("skipped: only root can change the owner of folders");
         }
         let dir = tempfile::tempdir().unwrap();
         let entrypoint = root().join("scripts/entrypoint");

@@ -19,10 +19,10 @@ const SHELLS: [&str; 3] = ["bash", "zsh", "fish"];
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Development profile: for tests of the package
+    /// Use the development profile, for tests of the package
     #[arg(long)]
     dev: bool,
-    /// Where the package goes; default: target/debian
+    /// Output path of the package; default: target/debian
     #[arg(long, short)]
     output: Option<PathBuf>,
 }
@@ -43,7 +43,7 @@ pub(crate) fn build(profile: Profile, output: Option<&Path>) -> anyhow::Result<(
 pub(crate) fn pack(profile: Profile, target: &Path, output: Option<&Path>) -> anyhow::Result<()> {
     let root = root();
     let built = folder(target, profile);
-    // Manual pages and licences have one folder, so a parallel run has to wait.
+    // Parallel runs must wait, because they would write manual pages and licences to the same folder.
     let _alone = alone("package")?;
     pages(&built)?;
     third_party::write(&root, &built.join("deb/licences"))?;
@@ -96,7 +96,7 @@ fn tool(root: &Path) -> anyhow::Result<PathBuf> {
                 .current_dir(root)
                 .args(["install", "cargo-deb", "--locked", "--version", CARGO_DEB, "--root"])
                 .arg(&dir)
-                // A higher level would take more build time, and cargo-deb would not pack faster.
+                // A higher optimisation level would take longer to build, and cargo-deb would not pack faster.
                 .env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "1")
                 .env("CARGO_TARGET_DIR", &build),
         )?;
@@ -105,7 +105,7 @@ fn tool(root: &Path) -> anyhow::Result<PathBuf> {
     Ok(bin)
 }
 
-/// Takes a lock, so that only one run creates this. The lock is held while the file is open.
+/// Takes the lock for `what`, so that parallel runs do not create it at the same time. The lock is held while the file is open.
 pub(crate) fn alone(what: &str) -> anyhow::Result<File> {
     let cache = cache()?;
     fs::create_dir_all(&cache)?;

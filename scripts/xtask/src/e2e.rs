@@ -13,20 +13,20 @@ use crate::workspace::root;
 pub(crate) struct Options {
     /// Only tests whose names contain this
     filter: Option<String>,
-    /// Release profile
+    /// Use the release profile
     #[arg(long)]
     release: bool,
-    /// Without preparing the published SDKs and plugins: tests that need them fail
+    /// Do not prepare the published SDKs and plugins. Tests that need them fail
     #[arg(long)]
     no_sdks: bool,
-    /// Tests at a time
+    /// Number of tests that run in parallel
     #[arg(long, default_value_t = 1)]
     threads: usize,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct StormOptions {
-    /// Seed of the plan; a failing storm prints its own
+    /// Random seed; a failing storm prints the seed that it used
     #[arg(long)]
     seed: Option<u64>,
     /// Rounds of each scenario; default: the scenario's own number
@@ -35,13 +35,13 @@ pub(crate) struct StormOptions {
     /// Only this scenario
     #[arg(long)]
     scenario: Option<String>,
-    /// Of several nodes: only faults whose names contain this
+    /// For scenarios with several nodes: only faults whose names contain this text
     #[arg(long)]
     fault: Option<String>,
-    /// Of several nodes: longest time without any acknowledgement, in ms
+    /// For scenarios with several nodes: longest allowed time without any acknowledgement, in ms
     #[arg(long)]
     limit: Option<u64>,
-    /// Release profile
+    /// Use the release profile
     #[arg(long)]
     release: bool,
 }
@@ -74,8 +74,8 @@ pub(crate) fn storm(options: &StormOptions) -> anyhow::Result<()> {
     loud(&mut command)
 }
 
-/// `cargo test` for one test program, up to the arguments of the program itself. It selects the whole workspace, so that dependencies have
-/// the same features as with `cargo test --workspace` and are not built again.
+/// Builds the `cargo test` command for one test program, ending with `--`. It selects the whole workspace, so that dependencies have the
+/// same features as with `cargo test --workspace` and are not built again.
 fn test(root: &Path, name: &str, release: bool) -> anyhow::Result<Command> {
     let mut command = cargo(root)?;
     command.args(["test", "--workspace", "--test", name, "--features", "wk-node-tests/e2e"]);

@@ -7,7 +7,7 @@ use anyhow::Context;
 
 use crate::steps::say;
 
-/// Most failures to show for one output.
+/// Maximum number of failures to show for one output.
 const SHOWN_MAX: usize = 20;
 /// First and last lines to show of one failure. The first say what failed, the last say why. Between them, a test may print the whole
 /// output of a node.

@@ -23,7 +23,7 @@ pub(crate) struct Guide {
 }
 
 impl Guide {
-    /// Finds the tools at the beginning, because the build takes hours.
+    /// Finds the tools. Call it before the build, which takes hours, so that a missing tool is reported early.
     pub(crate) fn find() -> anyhow::Result<Self> {
         let compiler = said(Command::new("rustc").args(["--version", "--verbose"]))?;
         let value = |key: &str| compiler.lines().find_map(|line| line.strip_prefix(key)).map(str::trim);
@@ -38,8 +38,8 @@ impl Guide {
         let found = [own, installed].into_iter().find(|reader| said(Command::new(reader).arg("--version")).is_ok());
         let reader = found.with_context(|| {
             format!(
-                "{READER} of LLVM {major} is missing: `rustup component add llvm-tools` brings it, or a package llvm-{major}.\n\
-                 `--plain` does without it; a message then takes 15 % more of the processor"
+                "{READER} of LLVM {major} is missing: `rustup component add llvm-tools` installs it, as does the package llvm-{major}.\n\
+                 `--plain` does not need it, but each message then needs 15 % more CPU time"
             )
         })?;
         Ok(Self { host, reader })
@@ -52,7 +52,7 @@ impl Guide {
         if notes.exists() {
             fs::remove_dir_all(&notes)?;
         }
-        say("programs that write down what they do, a node that works with them, and then the programs of the release:");
+        say("building instrumented programs, collecting profiles under load, then building the release:");
         // Set the target explicitly, so that build scripts and macros are not instrumented.
         let flags = format!("-Cprofile-generate={}", notes.display());
         let variables = [("CARGO_TARGET_DIR", own.display().to_string()), ("CARGO_BUILD_TARGET", self.host.clone()), ("RUSTFLAGS", flags)];

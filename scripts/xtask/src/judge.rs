@@ -18,7 +18,7 @@ pub(crate) struct Options {
     profile: Option<String>,
 }
 
-/// Builds the programs and compares them. Python and its packages come from the client SDKs.
+/// Builds the programs and runs the comparison. It uses the Python environment that `scripts/sdks` prepares.
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let root = root();
     let bin_dir = programs(&root, Profile::Dev, &[])?;

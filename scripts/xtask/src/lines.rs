@@ -12,7 +12,7 @@ use crate::workspace::{Source, files, root};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Any name of a commit
+    /// Commit, branch or tag
     #[arg(default_value = "HEAD")]
     commit: String,
 }

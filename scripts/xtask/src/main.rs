@@ -38,7 +38,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Format, lints, documentation, layers, unsafe code, licences, duplicates, file lengths, metrics
+    /// Checks format, lints, documentation, layers, unsafe code, licences, duplicates, file lengths and metrics
     Check {
         /// Only the rules that need no compiler
         #[arg(long)]
@@ -50,11 +50,11 @@ enum Command {
     E2e(e2e::Options),
     /// Compares a node with the recorded answers of the original
     Judge(judge::Options),
-    /// Looks at the pages of a node in Chromium
+    /// Tests the web pages of a node in Chromium
     Pages(pages::Options),
-    /// Storms: processes are killed and stopped under load while recorders watch
+    /// Kills and stops processes under load, and checks that no guarantee is violated
     Storm(e2e::StormOptions),
-    /// Boots the Debian package in a container or a virtual machine, both ways
+    /// Tests the Debian package with both sets of systemd units, in a container or a virtual machine
     Boot(boot::Options),
     /// Builds the Debian package (profile `dist`)
     Deb(deb::Options),
@@ -68,7 +68,7 @@ enum Command {
     Bench(bench::Options),
     /// Counts code lines, tests and files of each crate of a commit
     Lines(lines::Options),
-    /// Prints what failed from the output of tests, in few words
+    /// Prints a short summary of the failures in the output of tests
     Failures(failures::Options),
 }
 

@@ -21,7 +21,7 @@ const PARTS: &[(&str, &[&str])] = &[
     ("Supervisor", &["supervisor/src/metrics.rs", "supervisor/src/control/page.rs"]),
     ("Every process", &["daemons/shared/telemetry/src/process.rs"]),
 ];
-/// Words in the code that stand before metrics, with the kind of these metrics and their number of labels.
+/// Identifiers that introduce a registration in the code, each with the kind of the metric and its number of labels.
 const KINDS: &[(&str, &str, usize)] = &[
     ("counter", "counter", 0),
     ("counters", "counter", 0),
@@ -40,7 +40,7 @@ const PREFIXES: &[&str] = &["wk_", "app_", "db_", "cluster_", "system_", "proces
 
 #[derive(Debug, PartialEq, Eq)]
 struct Metric<'a> {
-    /// Several names if one text describes both a number and its bytes.
+    /// There are two names if one help text describes both a count and a size in bytes.
     names: Vec<&'a str>,
     kind: &'static str,
     labels: Vec<&'a str>,

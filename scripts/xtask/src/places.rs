@@ -1,6 +1,7 @@
-//! Tests all ways to start a node: from source on a bare machine, from the folder of `cargo install`, and from the files of a release
-//! (package, archive, container image). Each time, two users of the published JavaScript client chat with each other. `scripts/up` builds
-//! the programs once, in the first way. It uses the development profile, because this tests the ways and not the speed.
+//! Tests all ways to install and start a node: from source on a bare machine, from the folder of `cargo install`, and from the files of a
+//! release (package, archive, container image). Each time, two users of the published JavaScript client chat with each other.
+//!
+//! The programs are built only once, by `scripts/up` in the first test. The development profile is enough, because speed is not tested.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -19,7 +20,7 @@ mod machine;
 
 use machine::{Bind, Machine};
 
-/// Build settings that are also used inside. With other settings, everything would be built again.
+/// Build variables that are passed to the bare machine. With different values, everything would be built again.
 const SETTINGS: [&str; 2] = ["CARGO_INCREMENTAL", "CARGO_PROFILE_DEV_DEBUG"];
 /// Checks the files of a release, installs the package with its dependencies, and starts the node as its own user, without systemd.
 const PACKAGE: &str = "export DEBIAN_FRONTEND=noninteractive
@@ -41,17 +42,17 @@ const STARTED: Duration = Duration::from_secs(600);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// The programs are optimised, as `scripts/up` builds them
+    /// Use optimised programs, as `scripts/up` builds them by default
     #[arg(long)]
     release: bool,
-    /// For a clone in which nothing was built yet: builds in its target folder, so that other builds go on from there
+    /// For a fresh clone: build in its target folder, so that later builds can reuse the result
     #[arg(long)]
     first: bool,
 }
 
 /// Tests all ways.
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
-    ensure!(nix::unistd::geteuid().is_root(), "other machines are made by root only");
+    ensure!(nix::unistd::geteuid().is_root(), "this command starts containers: run it as root");
     let root = root();
     let cache = deb::cache()?;
     let work = tempfile::tempdir()?;

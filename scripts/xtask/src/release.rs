@@ -30,16 +30,16 @@ const GLIBC_MINOR: u32 = 36;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Development profile: to try the command
+    /// Use the development profile, to test this command
     #[arg(long)]
     dev: bool,
-    /// Build the programs once, not by what a node does most: half the time, and a message takes 15 % more of the processor
+    /// Skip profile-guided optimisation. The build takes half the time, but each message needs 15 % more CPU time
     #[arg(long)]
     plain: bool,
-    /// Folder with a copy of the RustSec database, for a machine that does not reach it
+    /// Folder with a copy of the RustSec database, for a machine that cannot download it
     #[arg(long, value_name = "FOLDER")]
     advisories: Option<PathBuf>,
-    /// Where the files go; default: wukongim-VERSION in the target folder
+    /// Output folder; default: wukongim-VERSION in the target folder
     #[arg(long, short)]
     output: Option<PathBuf>,
 }
@@ -63,13 +63,13 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     for name in names().iter().map(String::as_str).chain([SUMS]) {
         say(&format!("  {:6.1} MB  {name}", fs::metadata(to.join(name))?.len() as f64 / 1e6));
     }
-    say("Publish them together. How users check and install them is at the beginning of docs/install.md.");
+    say("Publish them together. docs/install.md explains how users verify and install them.");
     Ok(())
 }
 
-/// Reports missing requirements of this machine at the beginning, because the build takes hours.
+/// Checks the requirements of this machine before the build, which takes hours.
 fn ready() -> anyhow::Result<()> {
-    ensure!(nix::unistd::geteuid().is_root(), "the container image is made by root only: run this command as root");
+    ensure!(nix::unistd::geteuid().is_root(), "only root can build the container image: run this command as root");
     let output = Command::new("dpkg-query").args(["-W", "-f=${db:Status-Status} ${Package}\n"]).args(NEEDED).output();
     let known = output.context("a release is made on Debian 12: there is no dpkg-query")?.stdout;
     let missing = missing(&String::from_utf8_lossy(&known));

@@ -63,8 +63,8 @@ pub(crate) fn spinner(name: &str) -> ProgressBar {
     bar
 }
 
-/// `cargo` in the root of the tree. It uses a RocksDB that is built once per machine (`scripts/rocksdb`), unless the environment names
-/// another. Otherwise each target folder would compile its own.
+/// Creates a `cargo` command that runs in the root of the tree. It links the RocksDB library from `scripts/rocksdb`, unless
+/// `ROCKSDB_LIB_DIR` is set. Otherwise RocksDB would be compiled again for each target folder.
 pub(crate) fn cargo(root: &Path) -> anyhow::Result<Command> {
     let mut command = Command::new("cargo");
     command.current_dir(root);

@@ -42,7 +42,7 @@ impl Bench {
         next()?;
         for _ in 0..EXCHANGES {
             let done = node.wkctl().args(["restart", "gateway"]).stdout(Stdio::null()).status().context("run wkctl")?;
-            ensure!(done.success(), "the gateway got no other program");
+            ensure!(done.success(), "the gateway's program was not replaced");
             writeln!(tell)?;
             next()?;
         }

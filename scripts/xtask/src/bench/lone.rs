@@ -1,6 +1,6 @@
 //! Benchmark of a quiet node: cost of a single message, of one message a second, of being idle, and of a page of history.
 //!
-//! With `--against`, two builds are measured in turns, each time on new nodes. Their times are only useful in comparison with each other.
+//! With `--against`, two builds are measured alternately, each time on a new node. Only the ratio of their times is meaningful.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,9 +26,9 @@ const PARTS: [(&str, &[&str]); 4] = [
 ];
 /// Messages in a page of history.
 const PAGE: usize = 100;
-/// Pages that are read for one figure.
+/// Number of pages that one measurement reads.
 const PAGES: u32 = 300;
-/// Pause after a start, because a node is not idle until it has finished its start.
+/// Pause before the measurement, because a node still has work to do just after it is ready.
 const SETTLE: Duration = Duration::from_secs(2);
 
 impl Bench {

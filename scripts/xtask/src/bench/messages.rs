@@ -13,7 +13,7 @@ use crate::steps::spinner;
 pub(super) const START_MESSAGES: u64 = 1_000_000;
 /// Channels of the benchmark `start`.
 pub(super) const START_CHANNELS: usize = 10_000;
-/// Messages in flight in all runs of `sizes` with different numbers of channels, so that the load is the same.
+/// Total number of messages in flight in the benchmark `sizes`. It is fixed, so that all runs have the same load.
 const SIZES_IN_FLIGHT: usize = 1000;
 
 /// Minimum number of messages of a run that only creates channels. wk-load compares sent with received messages, so those in flight at the
@@ -88,7 +88,7 @@ impl Bench {
     /// CPU time per message for different numbers of connections and channels.
     pub(super) fn sizes(&self) -> anyhow::Result<()> {
         for connections in [100, 1000, 9000] {
-            // Keep the number of messages in flight equal, as far as at least one per connection allows.
+            // Keep the total number of messages in flight constant, but give each connection at least one.
             let in_flight = (SIZES_IN_FLIGHT / connections).max(1);
             let load = Load { connections, in_flight, ..Load::SEND };
             self.messages(&format!("sizes-connections-{connections}"), &load)?;

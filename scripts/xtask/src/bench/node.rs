@@ -1,4 +1,4 @@
-//! A node for a benchmark. The kernel chooses its ports, and the READY message of the supervisor ends the measurement of its start.
+//! A node for a benchmark. The kernel chooses its ports. Its start time is measured until the supervisor sends READY.
 
 use std::fs::{self, File};
 use std::os::unix::net::UnixDatagram;

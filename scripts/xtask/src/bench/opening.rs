@@ -19,11 +19,11 @@ use super::silent::Silent;
 use super::start::wait;
 use crate::steps::spinner;
 
-/// Numbers of groups with messages, each for one user.
+/// Number of groups of each measured user.
 const SIZES: [usize; 3] = [20, 200, 1_000];
-/// Messages in the group whose history is read. The others have one.
+/// Number of messages in the group whose history is read. The other groups have one message.
 const MESSAGES: usize = 15;
-/// Answers, and logins, in one measurement.
+/// Number of requests or logins in one measurement.
 const ANSWERS: u64 = 200;
 /// Groups whose history is read when an app is opened.
 const HISTORIES: f64 = 3.0;
@@ -43,7 +43,7 @@ struct Server {
     idle: f64,
 }
 
-/// A request, by its name in the results.
+/// Path and body of each request, by its name in the results.
 type Requests = BTreeMap<String, (&'static str, Value)>;
 
 impl Bench {
@@ -130,7 +130,7 @@ impl Server {
         Ok(())
     }
 
-    /// Creates the groups and their messages. Returns the requests of users who have all messages.
+    /// Creates the groups and their messages. Returns the requests to measure, which are those of apps that are already up to date.
     fn fill(&mut self) -> anyhow::Result<Requests> {
         for group in 0..SIZES[2] {
             let readers = SIZES.iter().filter(|size| group < **size).map(|size| format!("reader{size}"));

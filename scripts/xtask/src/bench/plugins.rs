@@ -1,5 +1,5 @@
-//! Benchmark of the cost of plugins per message: without plugins, with one that sees each message before it is stored, and with two more,
-//! one of which is told of stored messages. The runs alternate.
+//! Benchmark of the cost of plugins per message, with 0, 1 and 3 plugins in alternating runs. The first plugin sees each message before it
+//! is stored. The second is notified of stored messages.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -53,7 +53,8 @@ impl Series {
     }
 }
 
-/// Median of a number over all runs, or of each number in a group. Other values are taken from the first run.
+/// Median of a field over all runs. If the field is an object, the median of each of its numbers. Other values are taken from the first
+/// run.
 fn median_of(runs: &[Value], key: &str, first: &Value) -> Value {
     match first {
         Value::Number(_) => json!(median(runs.iter().filter_map(|run| run.get(key)?.as_f64()).collect())),

@@ -1,4 +1,4 @@
-//! Benchmark of idle connections: memory of each.
+//! Benchmark of the memory that an idle connection needs.
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};

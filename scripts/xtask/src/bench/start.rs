@@ -18,7 +18,7 @@ use crate::steps::spinner;
 const GROUPS: u16 = 1024;
 /// Duration of the measurement of an idle node.
 const IDLE_TIME: Duration = Duration::from_secs(5);
-/// Pause between a start and this measurement, because a node is not idle until it has finished its start.
+/// Pause before the measurement, because a node still has work to do just after it is ready.
 const SETTLE: Duration = Duration::from_secs(2);
 
 impl Bench {
@@ -73,7 +73,7 @@ impl Bench {
         })
     }
 
-    /// Start with 1,024 slot groups. The first start creates them and is not measured.
+    /// Measures starts with 1,024 slot groups. The first start creates the groups, and is marked as `fresh` in the results.
     pub(super) fn groups(&self) -> anyhow::Result<()> {
         let dir = self.folder("groups");
         let config = format!("cluster: {{addr: \"127.0.0.1:0\", slotGroupCount: {GROUPS}, slotCount: {GROUPS}}}\n{}", self.config);

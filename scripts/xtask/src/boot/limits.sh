@@ -35,7 +35,7 @@ limits_kill_for_memory() {
   until_ok 30 eval "wkctl why worker.push | grep -q 'last end .*killed by the kernel: out of memory'"
   until_ok 30 eval "of_ours -f pool.push >/dev/null && wkctl status | grep -q '7/7 ready'"
   wkctl events -o json | grep '"cause":"oom"' | grep '"instance":"worker.push@0"' | tail -n 1 || fail "no event"
-  grep 'last_end=' /var/log/wukongim/worker.push@0.log | tail -n 1 | grep -q 'last_end=Killed' || fail "the next life was not told"
+  grep 'last_end=' /var/log/wukongim/worker.push@0.log | tail -n 1 | grep -q 'last_end=Killed' || fail "the new worker was not told that the previous one was killed"
   # shellcheck disable=SC2086
   [ "$(printf '%s\n' $others | grep -vx "$victim" | tr '\n' ' ')" = "$(pids | tr ' ' '\n' | grep . | grep -vx "$(of_ours -f pool.push)" | tr '\n' ' ')" ] ||
     fail "daemons were $others, are $(pids)"

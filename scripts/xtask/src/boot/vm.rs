@@ -1,5 +1,5 @@
-//! Boots in a virtual machine with Debian's own kernel. So all controllers of control groups version 2 are available, whatever this machine
-//! has. The CPU is emulated, which is slow: inside another virtual machine, `/dev/kvm` may exist and still fail to boot this kernel.
+//! Boots a virtual machine with Debian's own kernel, which has all controllers of control groups version 2. The CPU is emulated, although
+//! that is slow. KVM is not used, because inside another virtual machine `/dev/kvm` may exist but fail to boot this kernel.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ pub(super) fn boot(tree: &Path, work: &Path) -> anyhow::Result<()> {
     let (kernel, disk) = (kernel()?, work.join("disk"));
     quiet(Command::new("mke2fs").args(["-q", "-t", "ext4", "-m", "0", "-d"]).arg(tree).arg(&disk).arg(DISK))?;
     fill(&disk, work)?;
-    let bar = spinner("booting Debian in a virtual machine, running both ways: some minutes");
+    let bar = spinner("booting Debian in a virtual machine, testing both sets of units: some minutes");
     let mut command = Command::new("timeout");
     command.args(["--kill-after=10", PATIENCE_S, "qemu-system-x86_64", "-machine", "q35"]);
     command.args(["-accel", "tcg,thread=multi"]);

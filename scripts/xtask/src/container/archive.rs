@@ -1,7 +1,7 @@
 //! Writes the image to a file that every tool can load: an OCI layout with an additional index for `docker load`.
 //!
-//! buildah writes the image in Docker's format, and this module then replaces the media types by those of OCI. If buildah wrote OCI itself,
-//! it would leave out the health check, although Docker reads it there too.
+//! buildah writes the image in Docker's format, and this module then replaces the media types by those of OCI. If buildah wrote the OCI
+//! format itself, it would drop the health check, although Docker also reads health checks from OCI images.
 
 use std::fs;
 use std::path::Path;

@@ -48,7 +48,8 @@ fn substituted(text: &str) -> String {
     whole
 }
 
-/// Reads the file. Fails if it publishes a port twice or builds an image twice: Compose builds in parallel, and the second export of a name may fail.
+/// Reads the compose file. Fails if two services publish the same port, or build the same image. Compose builds images in parallel, so two
+/// builds with the same name can conflict.
 fn read() -> anyhow::Result<Compose> {
     let compose: Compose = serde_saphyr::from_str(&fs::read_to_string(root().join(FILE))?).with_context(|| format!("read {FILE}"))?;
     let services = || compose.services.values();
@@ -92,7 +93,7 @@ pub(super) fn survives(image: &Image, work: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Index of the node that serves. All nodes answer HTTP, so that does not show which one it is.
+/// Waits until a node serves, and returns its index. This asks `wkctl`, because every node answers HTTP requests.
 fn serving(nodes: &[Node]) -> anyhow::Result<usize> {
     let began = Instant::now();
     loop {

@@ -30,7 +30,7 @@ const FORBIDDEN: &str = "acct add_key bpf clock_settime delete_module fanotify_i
     userfaultfd vhangup";
 /// System calls that Docker 25 and newer also forbid, unless a custom profile allows them.
 const IO_URING: &str = "io_uring_enter io_uring_register io_uring_setup";
-/// Error ENOSYS. The C library then uses `clone`, whose flags a filter can read.
+/// ENOSYS, the error for `clone3`. The C library then falls back to `clone`, whose flags a seccomp filter can inspect.
 const CLONE3: u32 = 38;
 
 /// Capabilities of a process with this user id.

@@ -11,7 +11,7 @@ use crate::steps::quiet;
 #[derive(Debug)]
 pub(crate) struct Bridge {
     name: String,
-    /// Network address, without the last three bits.
+    /// Address of the /29 network.
     net: u32,
 }
 
@@ -69,7 +69,7 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        // Without this, the link would disappear with its namespace, but only some time later.
+        // Delete the link explicitly. It would also disappear with its namespace, but only after a delay.
         drop(ip(&format!("link delete {}", self.name)));
         drop(ip(&format!("netns delete {}", self.name)));
     }

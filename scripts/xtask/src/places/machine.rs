@@ -14,8 +14,8 @@ use nix::unistd::Pid;
 
 /// Pause between two checks.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Ports for the nodes. The system gives none of these to a program that asks for any free port. So nobody takes them during a build that
-/// runs before the node starts.
+/// Ports for the nodes. They are below the range of ephemeral ports, so the kernel does not assign them to other programs while the node is
+/// still being built.
 const PORTS: RangeInclusive<u16> = 20_000..=29_999;
 /// Variables with the node's addresses. Each gets a free port, because other nodes on this machine may use the default ones.
 const ADDRESSES: [(&str, &str); 4] = [("WK_WSADDR", "ws://"), ("WK_ADDR", "tcp://"), ("WK_HTTPADDR", ""), ("WK_MANAGER_ADDR", "")];

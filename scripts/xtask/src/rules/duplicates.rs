@@ -28,6 +28,6 @@ pub(crate) fn problems(metadata: &Metadata) -> Vec<String> {
     let doubled = |name: &str| versions.get(name).is_some_and(|v| v.len() > 1);
     let new = versions.iter().filter(|(name, v)| v.len() > 1 && !known(name));
     let mut problems: Vec<String> = new.map(|(name, v)| format!("{name}: {}", v.iter().copied().collect::<Vec<_>>().join(", "))).collect();
-    problems.extend(KNOWN.iter().filter(|(k, _)| !doubled(k)).map(|(k, _)| format!("{k} is not doubled any more: take it off the list")));
+    problems.extend(KNOWN.iter().filter(|(k, _)| !doubled(k)).map(|(k, _)| format!("{k} is no longer a duplicate: take it off the list")));
     problems
 }

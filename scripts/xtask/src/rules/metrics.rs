@@ -8,14 +8,14 @@ const TYPES: &[&str] = &["IntCounter", "IntGauge", "Histogram", "CounterVec", "G
 pub(crate) fn check(sources: &[Source]) -> anyhow::Result<()> {
     let mut problems = Vec::new();
     for file in sources.iter().filter(|s| s.path.ends_with("/src/metrics.rs") && !s.path.starts_with("daemons/shared/")) {
-        // `daemons/api/`: all crates of a daemon are in its folder.
+        // Search the whole folder of the daemon, such as `daemons/api/`, because it may have several crates.
         let end = file.path.match_indices('/').nth(1);
         let Some(folder) = end.and_then(|(end, _)| file.path.get(..=end)) else { continue };
         for name in file.text.lines().filter_map(declared) {
             let access = format!(".{name}");
             let touches = |s: &&Source| s.path.starts_with(folder) && s.text.contains(&access);
             if !sources.iter().any(|s| touches(&s)) {
-                problems.push(format!("{}: {name} is declared and never touched", file.path));
+                problems.push(format!("{}: {name} is declared but never used", file.path));
             }
         }
     }

@@ -15,7 +15,7 @@ use crate::workspace::Source;
 pub(crate) const KINDS: &[&str] = &["rs", "md", "proto", "toml", "yaml", "sh", "py", "txt"];
 /// Sign before the number of a chapter.
 const SIGN: char = '§';
-/// Words that can stand between two chapters of one page.
+/// Words that may separate two chapters of the same page.
 const BETWEEN: &[&str] = &["", ",", "and", "or", "to"];
 /// Extensions of files that are checked when they are in backticks.
 const NAMED: &[&str] = &[".rs", ".md", ".proto", ".yaml", ".sh"];
@@ -32,7 +32,7 @@ struct Targets {
 /// Pages by path.
 type Pages<'a> = BTreeMap<&'a str, Targets>;
 
-/// Text in which a chapter is looked up.
+/// Document that a chapter reference points to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Book<'a> {
     Named(&'a str),
@@ -90,7 +90,8 @@ fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// All chapters that a line names, with their pages. If the line begins with a chapter, its page is at the end of the `last` line.
+/// Returns the chapter references in a line, each with its page. `last` is the previous line: if this line begins with a chapter sign, the
+/// page is named at the end of `last`.
 fn chapters<'a>(last: &'a str, line: &'a str) -> Vec<(Book<'a>, &'a str)> {
     let mut parts = line.split(SIGN);
     let mut before = parts.next().unwrap_or_default();
@@ -103,7 +104,7 @@ fn chapters<'a>(last: &'a str, line: &'a str) -> Vec<(Book<'a>, &'a str)> {
         let chapter = rest.get(..end).unwrap_or_default().trim_end_matches('.');
         if !chapter.is_empty() {
             let book = match (book(before), found.last()) {
-                // Only words of a list are between this chapter and the previous one.
+                // In a list of chapters, this one belongs to the same page as the previous one.
                 (Book::Own, Some((last, number))) if is_list(before.strip_prefix(number)) => *last,
                 (book, _) => book,
             };
@@ -118,7 +119,7 @@ fn is_list(between: Option<&str>) -> bool {
     between.is_some_and(|text| text.split(' ').all(|word| BETWEEN.contains(&word)))
 }
 
-/// Page that the words before a chapter name.
+/// Finds the document that is named in the text before a chapter sign.
 fn book(before: &str) -> Book<'_> {
     let mut words = before.split_whitespace().rev();
     let last = words.next().unwrap_or_default();
@@ -193,7 +194,7 @@ mod tests {
     use super::*;
 
     fn file(path: &str, text: &str) -> Source {
-        // Use other characters here, because this rule would check this file too.
+        // The tests write `$` for the chapter sign and `~` for backticks. Otherwise this rule would report the examples in this file.
         Source { path: path.to_owned(), text: text.replace('$', "§").replace('~', "`") }
     }
 

@@ -1,10 +1,10 @@
-//! Finds request errors that still contain the address. Its query is often a secret key, and many people read logs, so the address must be
-//! removed first.
+//! Finds code that keeps the URL in errors of HTTP requests. The URL must be removed, because its query often has a secret key, and errors
+//! end up in logs.
 
 use crate::rules::verdict;
 use crate::workspace::Source;
 
-/// Sends a request with `reqwest`.
+/// Code that sends a request with `reqwest`.
 const SENDS: &str = ".send().await";
 
 fn is_program(path: &str) -> bool {

@@ -10,7 +10,7 @@ pub(crate) fn check(sources: &[Source]) -> anyhow::Result<()> {
     for source in sources.iter().filter(|s| !ALLOWED.contains(&s.path.as_str())) {
         for (number, line) in source.text.lines().enumerate() {
             if is_unsafe(line) {
-                problems.push(format!("{}:{}: unsafe code outside the three files of the style", source.path, number + 1));
+                problems.push(format!("{}:{}: unsafe code is allowed in three files only", source.path, number + 1));
             }
         }
     }

@@ -1,5 +1,5 @@
-//! Finds outdated code for processes of an older release. Such code is marked with `UNTIL`, a version, a colon, and what can be deleted
-//! then. From this version on, the mark is an error.
+//! Finds compatibility code that is no longer needed. Such code has a comment with `UNTIL`, a version, a colon, and a description of what
+//! to delete. The check fails as soon as the workspace reaches that version.
 
 use crate::rules::verdict;
 use crate::workspace::Source;
@@ -16,9 +16,9 @@ pub(crate) fn check(version: &str, files: &[Source]) -> anyhow::Result<()> {
         for (number, line) in (1..).zip(file.text.lines()) {
             let problem = marks(line).find_map(|mark| match mark.split_once(": ") {
                 Some((end, what)) if release(end).is_some() && !what.trim().is_empty() => {
-                    (release(version) >= release(end)).then(|| format!("this is {version}, delete what served until {end}: {what}"))
+                    (release(version) >= release(end)).then(|| format!("this is {version}, delete the code needed until {end}: {what}"))
                 }
-                _ => Some("write the version as 1.2, a colon, and what is deleted then".to_owned()),
+                _ => Some("expected a version such as 1.2, a colon, and what to delete".to_owned()),
             });
             problems.extend(problem.map(|text| format!("{}:{number}: {text}", file.path)));
         }
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     fn problems(version: &str, text: &str) -> Vec<String> {
-        // Insert the mark at run time, because this rule would check this file too.
+        // The tests write `$` for the mark. Otherwise this rule would report the examples in this file.
         let file = Source { path: "a.rs".to_owned(), text: text.replace('$', MARK) };
         check(version, &[file]).err().map(|err| err.to_string().lines().map(str::to_owned).collect()).unwrap_or_default()
     }
@@ -51,14 +51,14 @@ mod tests {
     fn code_is_kept_until_its_version_and_no_longer() {
         let text = "// $0.3: the old way\nlet x = 1; // $0.10: this\n/// $x\n";
         assert_eq!(problems("0.2.9", text), [""; 0]);
-        assert_eq!(problems("0.3.0", text), ["a.rs:1: this is 0.3.0, delete what served until 0.3: the old way"]);
+        assert_eq!(problems("0.3.0", text), ["a.rs:1: this is 0.3.0, delete the code needed until 0.3: the old way"]);
         assert_eq!(problems("1.0.0", text).len(), 2);
     }
 
     #[test]
     fn a_mark_says_what_is_deleted() {
         for text in ["// $0.9", "// $0.9:", "// $0.9: ", "// $9: all", "// $0.9 all: this"] {
-            assert_eq!(problems("0.2.0", text), ["a.rs:1: write the version as 1.2, a colon, and what is deleted then"], "{text}");
+            assert_eq!(problems("0.2.0", text), ["a.rs:1: expected a version such as 1.2, a colon, and what to delete"], "{text}");
         }
     }
 }

@@ -13,7 +13,7 @@ use wk_types::{ChannelType, DeviceFlag};
 use wk_wire::crypto::{KeyPair, Salt, SessionKeys, agree};
 use wk_wire::{Connect, Flags, Frame, SendRef, ServerFrame, Setting, Version, decode_server, encode};
 
-/// Connections from one source address before the next one is used. The search for a port gets slow beyond 14,000.
+/// Number of connections from each source address. Above 14,000 the kernel's search for a free port gets slow.
 const PER_SOURCE: usize = 10_000;
 
 async fn read(stream: &mut dyn Stream, inbox: &mut Vec<u8>, uid: &str) -> anyhow::Result<()> {
@@ -23,14 +23,14 @@ async fn read(stream: &mut dyn Stream, inbox: &mut Vec<u8>, uid: &str) -> anyhow
     Ok(())
 }
 
-/// Number of source addresses at which processes begin. Each process chooses one by its process id.
+/// Number of possible first source addresses. Each process chooses one by its process id.
 const SOURCES: usize = 200;
 
 /// Connection of a client: TCP, or TLS over it.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + fmt::Debug {}
 impl<T: AsyncRead + AsyncWrite + Unpin + fmt::Debug> Stream for T {}
 
-/// A logged-in connection. Over WebSocket it only logs in. Afterwards nothing is sent or read.
+/// A logged-in connection. WebSocket connections are only used to log in, and send or read nothing afterwards.
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) stream: Box<dyn Stream>,
@@ -44,7 +44,7 @@ pub(crate) struct Client {
 pub(crate) const VERSION: Version = Version::V5;
 
 impl Client {
-    /// Connects as user `index`, which also spreads connections over source addresses 127.0.0.x
+    /// Connects as user `index`. The index also selects the source address 127.0.0.x.
     pub(crate) async fn connect(load: &Load, index: usize, web_socket: bool) -> anyhow::Result<Self> {
         let (addr, uid) = (load.addr, format!("{}{index}", load.prefix));
         let socket = TcpSocket::new_v4()?;

@@ -1,4 +1,4 @@
-//! Run with one counter for all clients.
+//! Runs a benchmark in which all clients increment one shared counter.
 
 use std::cell::Cell;
 use std::rc::Rc;

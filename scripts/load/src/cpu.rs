@@ -96,7 +96,7 @@ impl Account {
     }
 }
 
-/// Share of two cores that two busy threads get for half a second. 1.0: nothing else uses the machine.
+/// Runs two busy threads for half a second, and returns the share of two cores that they got. 1.0: nothing else uses the machine.
 pub(crate) fn share() -> f64 {
     let spin = || {
         let began = Instant::now();
@@ -143,7 +143,7 @@ mod tests {
             while began.elapsed() < Duration::from_millis(100) {
                 std::hint::spin_loop();
             }
-            // It has to be there while it is asked for.
+            // Read the counters in this thread, because it must still exist.
             Account::read(&pids).busiest(&before, 1)
         };
         let busiest = std::thread::Builder::new().name("spins".to_owned()).spawn(spin).unwrap().join().unwrap();

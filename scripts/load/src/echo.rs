@@ -1,4 +1,4 @@
-//! PING and PONG: what the gateway alone costs.
+//! Benchmark of PING and PONG, which measures the cost of the gateway alone.
 
 use wk_wire::encode;
 

@@ -1,4 +1,5 @@
-//! Clients while the program of the gateway is replaced: how long they wait for answers, and how many are disconnected.
+//! Benchmark of an *exchange*, in which the gateway's program is replaced: how long clients wait for answers, and how many are
+//! disconnected.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -17,7 +18,7 @@ use crate::report::percentile;
 /// Time after an exchange in which each waiting client gets its answer.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(500);
 
-/// Statistics of the longest wait of each client that sends PINGs, for each exchange.
+/// Statistics of the waits. There is one sample for each exchange and each client that sends PINGs: its longest wait.
 #[derive(Debug, Serialize)]
 struct Waits {
     bench: &'static str,

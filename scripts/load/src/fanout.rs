@@ -1,4 +1,5 @@
-//! One group: the first member sends with a few under way, all others receive and acknowledge. Counted are deliveries.
+//! Benchmark of one group. The first member sends, with a few messages in flight. All others receive and acknowledge them. The result
+//! counts deliveries.
 
 use wk_types::ChannelType;
 use wk_wire::{Recvack, ServerFrame, encode};

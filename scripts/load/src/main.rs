@@ -41,50 +41,50 @@ enum Command {
     Fanout(Load),
     /// Connections that log in and stay silent until standard input ends.
     Idle(Load),
-    /// Connections while the gateway gets other programs: `--senders` of them ask it with PING.
+    /// Connections during a replacement of the gateway's program. `--senders` of them send PINGs.
     Exchange(Load),
 }
 
-/// What to do and which processes to charge.
+/// Options of a run.
 #[derive(Debug, Clone, Args)]
 struct Load {
     /// TCP address of the gateway.
     #[arg(long)]
     addr: SocketAddr,
-    /// Connections.
+    /// Number of connections.
     #[arg(long, default_value_t = 1000)]
     connections: usize,
-    /// Number of the first connection: several processes share a prefix and the source addresses.
+    /// Number of the first user, so that several processes can share a prefix.
     #[arg(long, default_value_t = 0)]
     first: usize,
-    /// Connections that send; 0: all.
+    /// Number of connections that send; 0: all.
     #[arg(long, default_value_t = 0)]
     senders: usize,
-    /// Peers on each side that a sender writes to in turn; 0: its partner only.
+    /// Each sender writes in turn to this many users before it and after it; 0: only to its partner.
     #[arg(long, default_value_t = 0)]
     peers: usize,
-    /// Messages under way per sending connection.
+    /// Messages in flight per sending connection.
     #[arg(long, default_value_t = 1)]
     in_flight: usize,
     /// Pause of a sender after each SENDACK. Unit: ms.
     #[arg(long, default_value_t = 0)]
     pause: u64,
-    /// Plain payload. Unit: bytes.
+    /// Size of the payload before encryption. Unit: bytes.
     #[arg(long, default_value_t = 128)]
     payload: usize,
-    /// End after so many messages; 0: by time.
+    /// End after this many messages; 0: end after `--seconds`.
     #[arg(long, default_value_t = 0)]
     messages: u64,
-    /// `idle`: the address is that of the WebSocket listener.
+    /// For `idle`: connect with WebSocket. `--addr` must be the WebSocket listener.
     #[arg(long)]
     web_socket: bool,
-    /// Speak TLS; the file has the certificate of the authority that vouches for the server, PEM.
+    /// Use TLS, and trust the certificate authority in this PEM file.
     #[arg(long, value_name = "FILE", value_parser = parse_trust)]
     tls: Option<Trust>,
     /// Measured time. Unit: seconds.
     #[arg(long, default_value_t = 5)]
     seconds: u64,
-    /// Server processes to charge, `name=pid`, repeated.
+    /// Server process whose CPU time is measured, as `name=pid`. May be repeated.
     #[arg(long = "pid", value_parser = parse_pid)]
     pids: Vec<(String, u32)>,
     /// Prefix of uids, so that runs do not share channels.

@@ -24,7 +24,7 @@ pub(crate) struct Report {
     pub(crate) server_cpu_us: f64,
     /// CPU time of the server's busiest threads.
     pub(crate) threads_us: BTreeMap<String, f64>,
-    /// Highest possible rate when the busiest thread has a core of its own. More processors do not help beyond this rate.
+    /// Highest possible rate if the busiest thread had a whole core. More processors cannot raise it.
     pub(crate) busiest_per_s: f64,
     pub(crate) client_cpu_us: f64,
     /// Context switches of the server's processes per message.

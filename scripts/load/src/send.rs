@@ -17,8 +17,7 @@ use crate::client::{Client, VERSION};
 use crate::cpu::share;
 use crate::report::{Borders, Counts, Report};
 
-/// The measurement begins after a warm-up, so that channels are open and caches are filled. The warm-up takes this part of the measured time (a
-/// quarter).
+/// The warm-up lasts the measured time divided by this number. It opens channels and fills caches before the measurement.
 const WARM_UP_PART: u32 = 4;
 
 #[derive(Default)]
@@ -87,7 +86,7 @@ async fn user(mut client: Client, index: usize, load: Load, shared: Rc<Shared>) 
     let payload = vec![b'x'; load.payload];
     let mut under_way: VecDeque<(u32, Instant)> = VecDeque::new();
     let mut n = 0_u64;
-    // Part of the message numbers. So a later run with the same prefix sends new messages, not duplicates.
+    // The process id is part of each client number, so that a later run with the same prefix sends no duplicates.
     let life = std::process::id();
     while !shared.stop.get() {
         while under_way.len() < in_flight {

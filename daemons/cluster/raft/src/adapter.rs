@@ -48,7 +48,8 @@ pub(crate) struct Progress {
     pub(crate) running: AtomicBool,
     /// Log index of the last snapshot sent to each node. The node needs the log from there on.
     pub(crate) copied: Mutex<BTreeMap<NodeId, u64>>,
-    /// Newest term in which the leader knows what this process has confirmed.
+    /// Newest term whose leader knows which entries this process really has. An earlier process may have confirmed entries that are now
+    /// lost.
     pub(crate) known_term: AtomicU64,
     /// Whether this node has applied entries that the leader does not have.
     pub(crate) differs: AtomicBool,
@@ -78,7 +79,7 @@ pub(crate) struct Adapter {
     pub(crate) progress: Arc<Progress>,
     pub(crate) log: GroupLog,
     pub(crate) fatal: FatalHook,
-    /// Whether the next position that the state machine reports is on disk. True after a start of the process.
+    /// Whether the applied position that the state machine reports next is known to be on disk. True after a start of the process.
     pub(crate) trust_applied: bool,
 }
 
@@ -171,7 +172,8 @@ impl RaftStateMachine<Types> for Adapter {
         *self.progress.applied.lock() = position.clone();
         if let Some(id) = log_id {
             self.log.set_applied(id.index);
-            // This holds only for the first report, because openraft asks again after it has replayed entries that are not on disk.
+            // Only the first reported position is known to be on disk. openraft asks again after it has replayed entries, which are not
+            // flushed yet.
             if self.trust_applied {
                 self.log.set_flushed(id.index);
                 *self.progress.flushed.lock() = position;

@@ -4,9 +4,9 @@
 //!
 //! - **This node has fewer entries than it had confirmed.** A leader's request without entries always refers to an entry that this node has
 //!   confirmed. If the log does not have that entry, confirmed entries are missing. This node records this on disk before it answers, and the leader
-//!   sends the missing entries again. Until then, this node votes only for candidates that have all of them. A request with entries proves nothing,
-//!   because a new leader also uses such requests to find the point where the logs differ. So after a restart, a mismatch in such a request is
-//!   refused until the leader has sent one without entries.
+//!   sends the missing entries again. Until then, this node votes only for candidates that have all of them. A mismatch in a request with entries
+//!   proves nothing, because a new leader also uses such requests to find the point where the logs differ. So after a restart, this node answers
+//!   such mismatches with an error until the leader has sent a request without entries.
 //! - **This node has applied entries that the leader does not have.** Then nodes with old disks have formed a majority, and messages are lost. This
 //!   node accepts no more entries of the group until [`crate::Groups::give_up`] and a restart have prepared it for a full snapshot.
 
@@ -107,14 +107,15 @@ impl Begun {
         let (Some(inner), Some(first)) = (self.inner.upgrade(), self.first.get()) else { return Err(NetworkError::Refused) };
         let Inner { id, log, progress, .. } = &*inner;
         let noted = match (result, first.before) {
-            // Once the leader has committed an entry of its own term, that entry is above everything acknowledged before.
+            // A committed entry of the leader's own term comes after all entries that were acknowledged earlier. So it shows how much this
+            // node needs.
             (Ok(_), _) => log.recover(first.committed.filter(|id| id.leader_id.term == first.term)).await,
             (Err(StreamAppendError::Conflict(_)), Some(confirmed)) if first.is_empty => {
                 if !log.lacks() {
                     tracing::error!(
                         group = id.0,
                         confirmed = confirmed.index,
-                        "this node has less than it had confirmed: its disk is older than it was, or has lost writes. It gets everything again"
+                        "this node lacks entries that it had confirmed: its disk was rolled back, or has lost writes. It fetches them again"
                     );
                 }
                 log.need(first.committed.max(Some(confirmed)).unwrap_or(confirmed)).await
@@ -126,7 +127,7 @@ impl Begun {
         };
         progress.known_term.store(first.term, Relaxed);
         noted.map_err(|err| {
-            tracing::error!(group = id.0, %err, "what this node lacks cannot be noted");
+            tracing::error!(group = id.0, %err, "cannot record on disk which entries this node lacks");
             NetworkError::Refused
         })
     }
@@ -154,7 +155,7 @@ impl Inner {
             tracing::error!(
                 group = self.id.0,
                 applied = applied.index,
-                "messages are lost: this node had stored entries that the others do not have, because their disks are older than they were"
+                "messages are lost: this node had stored entries that the others do not have, because their disks were rolled back"
             );
         }
     }
@@ -182,9 +183,9 @@ mod tests {
         assert_eq!(fits(None, &[], None), Fit::Below, "a new leader knows nothing yet");
         assert_eq!(fits(Some((5, 200)), &[(6, 201)], Some((6, 201))), Fit::Whole);
         assert_eq!(fits(Some((5, 199)), &[(5, 200), (6, 201)], None), Fit::Whole);
-        assert_eq!(fits(Some((4, 90)), &[(4, 91)], Some((9, 400))), Fit::Below, "it looks for the place where the logs part");
-        assert_eq!(fits(Some((9, 300)), &[], None), Fit::Whole, "what lies between is compared when this does not fit");
-        assert_eq!(fits(None, &[], Some((9, 150))), Fit::Differs, "it has committed less, and later");
+        assert_eq!(fits(Some((4, 90)), &[(4, 91)], Some((9, 400))), Fit::Below, "the leader searches for the first difference");
+        assert_eq!(fits(Some((9, 300)), &[], None), Fit::Whole, "earlier entries are compared after a mismatch");
+        assert_eq!(fits(None, &[], Some((9, 150))), Fit::Differs, "an earlier index is committed in a later term");
         assert_eq!(fits(Some((5, 149)), &[(9, 150)], None), Fit::Differs);
         assert_eq!(fits(Some((5, 199)), &[(9, 200), (9, 201)], None), Fit::Differs);
         assert_eq!(fits(Some((9, 200)), &[], None), Fit::Differs);

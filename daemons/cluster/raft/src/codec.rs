@@ -133,7 +133,8 @@ pub(crate) fn record(capacity: usize) -> BytesMut {
 }
 
 pub(crate) fn put_length(out: &mut BytesMut, length: usize) {
-    // INVARIANT: all values are smaller than a frame, and so far below 4 GiB. If one were larger, every decoder would refuse the record.
+    // INVARIANT: every value is smaller than a frame, so its length fits into 32 bits. If it did not, every decoder would refuse the
+    // record.
     out.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
 }
 

@@ -56,8 +56,8 @@ pub enum OpenError {
     /// The system refused to start a thread.
     #[error("start threads for raft groups")]
     Threads(#[source] std::io::Error),
-    /// The database has applied an entry that is missing in the log, and this node is the only voter. Raft would continue silently, and use the index
-    /// for another entry.
+    /// The database has applied an entry that is missing in the log, and this node is the only voter. Without this error, raft would
+    /// silently reuse the index for another entry.
     #[error("the log of group {group} ends before its state, which has entry {applied}")]
     Behind {
         group: GroupId,

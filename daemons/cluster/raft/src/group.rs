@@ -94,7 +94,8 @@ pub(crate) struct Inner {
     /// Whether this node is the only member. Then there are no timer ticks, and reads need no quorum.
     pub(crate) alone: AtomicBool,
     pub(crate) closed: AtomicBool,
-    /// When the group was opened, if an earlier process may have promised a leader not to vote for others. `None`: there is no such promise.
+    /// Time at which the group was opened. Set only if an earlier process may have promised a leader not to vote for others. Then this node
+    /// does not vote until that promise has expired.
     pub(crate) woke: Option<Instant>,
 }
 
@@ -276,8 +277,8 @@ impl Group {
                     Some(hint) => ReadError::NotLeader { hint },
                     None => ReadError::NoLeader,
                 }),
-                // With only one other voter left, the lease depends on each of its answers, which may be late on a busy machine. So retry for a
-                // while.
+                // If only one other voter is reachable, a single late answer lets the lease expire, which happens on a busy machine. So
+                // retry for a while.
                 Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) if Instant::now() < until => {
                     tokio::time::sleep(LEAD_PAUSE).await;
                     continue;
@@ -382,8 +383,8 @@ impl Group {
         Some(Cut::of(*id, range, &others, |from| log.bytes_since(from)))
     }
 
-    /// Purges the log up to `safe`, an index that [`Group::cut`] allows. If there are fewer than `step_entries` entries, it waits for more, because
-    /// each purge writes a range tombstone.
+    /// Purges the log up to `safe`, an index that [`Group::cut`] allows. Does nothing if that would remove fewer than `step_entries`
+    /// entries, because each purge writes a range tombstone.
     ///
     /// # Errors
     /// [`GroupError::Deadline`]: the next call will retry. [`GroupError::Fatal`].

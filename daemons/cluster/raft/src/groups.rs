@@ -68,7 +68,7 @@ fn abort(group: GroupId, error: &MachineError) {
 }
 
 impl Groups {
-    /// Creates the value without any open group. If a state machine fails, the process is aborted.
+    /// Creates an empty set of groups. If a state machine fails later, the process is aborted.
     ///
     /// # Errors
     /// [`OpenError::Options`], [`OpenError::Threads`].
@@ -155,10 +155,12 @@ impl Groups {
         Ok(before)
     }
 
-    /// Checks that the log has all entries that the state machine has applied. If this node is the only voter, a missing entry is always a loss,
-    /// because entries are synced to the log before they are applied. With other voters there are two possible reasons. The state may come from a
-    /// snapshot that is newer than the log. Or the log was lost, and this node no longer knows what it had confirmed, so it must wait for a leader to
-    /// tell it.
+    /// Checks that the log has all entries that the state machine has applied.
+    ///
+    /// If this node is the only voter, a missing entry always means data loss, because entries are synced to the log before they are
+    /// applied. If there are other voters, the state may just come from a snapshot that is newer than the log. But the log may also be
+    /// lost, and then this node does not know what it had confirmed. So it does not vote until a leader has told it which entries are
+    /// committed.
     async fn check_log(&self, id: GroupId, log: &GroupLog, machine: &mut dyn StateMachine) -> Result<(), OpenError> {
         let state = |detail: String| OpenError::State { group: id, detail };
         let ask = || log.set_mark(Mark { needed: Some(unknown()), ..log.mark() });
@@ -318,8 +320,8 @@ impl Groups {
         copy::serve(&group, frames).await
     }
 
-    /// Calls `flush` to flush the data database, and then purges the log entries that are no longer needed. Call it when enough data or time has
-    /// accumulated, and before the process ends. Calls must not overlap.
+    /// Calls `flush` to flush the data database, and then purges the log entries that are no longer needed. Call it regularly, and when much
+    /// data is unflushed. Calls must not overlap.
     ///
     /// # Errors
     /// The error of `flush`. Nothing is purged then.
@@ -412,7 +414,7 @@ fn engine_config(options: &RaftOptions) -> Result<Config, OpenError> {
         // Snapshots and purges are only triggered by [`Groups::flush_and_purge`].
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
-        // A restarted leader must be elected again. This tells it which entries are committed, before it serves.
+        // A restarted leader must be elected again, so that it learns which entries are committed before it serves.
         enable_leader_restore: Some(false),
         install_snapshot_timeout: millis(COPY_WAIT),
         // A follower may come back with an older disk. The leader then sends the missing entries again.

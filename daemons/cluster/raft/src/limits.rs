@@ -14,7 +14,7 @@ pub(crate) const READ_CHUNK_BYTES: usize = 2 << 20;
 pub(crate) const APPLY_ENTRIES_MAX: usize = 1024;
 /// Maximum size of the commands that the state machine applies in one batch. Unit: bytes.
 pub(crate) const APPLY_BYTES_MAX: usize = 2 << 20;
-/// Room in openraft's message channel for votes, appends and management, in addition to that for proposals.
+/// Extra capacity of openraft's message channel, for votes, appends and management calls. It is added to the capacity for proposals.
 pub(crate) const CORE_CHANNEL_SPARE: usize = 4096;
 /// Number of groups that are opened in parallel at the start. Source: `docs/cluster.md` §4.
 pub(crate) const OPEN_CONCURRENCY: usize = 64;

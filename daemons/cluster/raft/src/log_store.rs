@@ -76,7 +76,7 @@ impl State {
         self.tail.push_back((entry, bytes));
     }
 
-    /// Drops entries from memory that are on disk: first applied ones, and others if they take too much memory.
+    /// Drops old entries from memory once they are on disk. Entries that are not applied yet are dropped only above [`TAIL_BYTES_MAX`].
     fn evict(&mut self) {
         while let Some((oldest, bytes)) = self.tail.front() {
             let index = oldest.log_id.index;
@@ -201,7 +201,7 @@ impl GroupLog {
     }
 
     async fn submit(&self, item: LogItem) -> io::Result<()> {
-        // A full queue only makes this wait, so an error means that the writer has stopped.
+        // `submit` waits if the queue is full, so an error can only mean that the writer has stopped.
         self.shared.writer.submit(item).await.map_err(|_| io::Error::other(StoreError::Stopped))
     }
 
@@ -358,7 +358,7 @@ impl RaftLogStorage<Types> for GroupLog {
             let mut state = self.shared.state.lock();
             for entry in entries {
                 let value = codec::entry_encode(&entry);
-                // The first entry of an empty log may have any index, because openraft knows where the earlier entries ended.
+                // The first entry of an empty log may have any index. Only openraft knows which index is right there.
                 let expected = state.last.map_or(entry.log_id.index, |last| last.index + 1);
                 if entry.log_id.index != expected {
                     return Err(io::Error::other(format!("append of {} leaves a hole after {expected}", entry.log_id.index)));

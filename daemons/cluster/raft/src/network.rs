@@ -73,8 +73,8 @@ pub trait Network: Send + Sync + 'static {
     /// the call should soon fail with [`NetworkError::Unreachable`]. Raft then retries with a newer snapshot.
     fn copy(&self, target: NodeId, group: GroupId, frames: Frames) -> BoxFuture<'static, Result<Bytes, NetworkError>>;
 
-    /// Log positions that the other nodes report for a group. A leader knows better ones from its followers, but the other nodes need them too, to
-    /// purge their logs.
+    /// Log positions that the other nodes have reported for a group. Followers need them to decide how far to purge their logs. A leader
+    /// also has newer positions from replication.
     fn others(&self, _group: GroupId) -> Vec<Other> {
         Vec::new()
     }

@@ -113,8 +113,8 @@ impl NetStreamAppend<Types> for Peer {
             let Peers { group, network, .. } = self.with.clone();
             let mut frames = Box::pin(input.map(|request| append_request(&request)).peekable());
             let replies = once(async move {
-                // Wait for the first frame before the call. After an error openraft delays this frame, so an absent node is not called again and
-                // again without a pause.
+                // Wait for the first frame before connecting. openraft implements its backoff by delaying this frame. Without the wait, an
+                // unreachable node would be called in a tight loop.
                 frames.as_mut().peek().await;
                 network.append(target, group, frames, option.soft_ttl())
             });
@@ -140,7 +140,7 @@ impl NetSnapshot<Types> for Peer {
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let target = self.target.ok_or(NetworkError::Unreachable).map_err(rpc_error)?;
         let Peers { group, network, rows, progress, .. } = &self.with;
-        // The rows are read a moment later. Keep the log for the node from this index on.
+        // The snapshot will contain at least the entries up to this index. Keep the later log entries for the node.
         progress.copied.lock().insert(target, snapshot.meta.last_log_id.map_or(0, |id| id.index));
         let copied = tokio::time::timeout(option.soft_ttl(), network.copy(target, *group, copy::frames(&vote, rows.clone())));
         tokio::select! {
@@ -319,8 +319,8 @@ pub(crate) async fn serve(group: &Group, kind: RpcKind, frame: Bytes) -> Result<
     }
 }
 
-/// Decodes a request for a vote, and checks whether this node may vote now. Its promise to follow the current leader does not matter if that leader
-/// transfers its leadership, or asks for the vote itself after a restart.
+/// Decodes a request for a vote, and checks whether this node may vote now. Normally it has promised its leader not to vote for others. The
+/// promise does not apply if that leader transfers its leadership, or is itself the candidate after a restart.
 fn vote_request(reader: Reader, group: &Group) -> Result<VoteRequest<Types>, NetworkError> {
     let mut request = vote_request_decode(reader).ok_or(NetworkError::Refused)?;
     request.leadership_transfer |= group.follows(request.vote.leader_id.voted_for);

@@ -159,7 +159,7 @@ fn outcome(result: ClientWriteResult<Types>) -> Result<Proposed, ProposeError> {
     }
 }
 
-/// The leader to which a caller should go. `None`: there is no leader; `Some(None)`: the leader's id is invalid.
+/// The leader that the caller should ask instead. `None`: there is no leader. `Some(None)`: the leader's id is invalid.
 pub(crate) fn forward_hint(forward: &ForwardToLeader<Types>) -> Option<Option<NodeId>> {
     match (forward.reason, forward.leader_id) {
         (ForwardReason::LeaseExpired, _) | (_, None) => None,

@@ -40,8 +40,8 @@ impl Group {
         self.inner.woke.is_none_or(|woke| woke.elapsed() >= self.inner.options.election_max)
     }
 
-    /// Whether a candidate is the leader that this node follows. That leader must have restarted, so the promise not to vote for others no longer
-    /// matters.
+    /// Whether a candidate is the leader that this node follows. Then that leader has restarted. This node may vote for it at once, because
+    /// it has only promised not to vote for others.
     pub(crate) fn follows(&self, candidate: u64) -> bool {
         self.leader().map(raw_node) == Some(candidate)
     }
@@ -52,8 +52,8 @@ impl Group {
         VoteResponse::new(vote, last, request.last_log_id >= last && request.vote >= vote)
     }
 
-    /// Whether this node may vote for a candidate whose log ends with `last`. It may not if it has lost entries that it had confirmed, and the
-    /// candidate lacks them too.
+    /// Whether this node may vote for a candidate whose log ends with `last`. It must not if it has lost confirmed entries that the
+    /// candidate lacks too, or if its own entries differ from those of the other nodes.
     pub(crate) fn may_follow(&self, last: Option<&LogId>) -> bool {
         self.inner.log.suffices(last) && !self.differs()
     }
@@ -88,7 +88,7 @@ impl Group {
         Ok(heard.or_else(|| self.inner.woke.map(|woke| woke.elapsed())).unwrap_or_default())
     }
 
-    /// Stands for election now. This has no effect while the other nodes hear a leader, or if they have more entries.
+    /// Starts an election now. This has no effect while the other nodes hear from a leader, or if they have more entries.
     ///
     /// # Errors
     /// [`GroupError::Fatal`].

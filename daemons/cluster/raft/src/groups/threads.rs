@@ -36,8 +36,8 @@ impl Threads {
         Ok(Self { all })
     }
 
-    /// Thread of a group. `None`: the group runs on the thread that opens it. Slot groups and channel groups have numbers of different parity, so the
-    /// number is halved to distribute both kinds evenly.
+    /// Thread of a group. `None`: the group runs on the thread that opens it. Slot groups have odd numbers and channel groups even ones, so
+    /// the number is halved to spread both kinds over all threads.
     pub(crate) fn of(&self, group: GroupId) -> Option<&Handle> {
         let pair = usize::try_from(group.0 / 2).unwrap_or(0);
         self.all.get(pair.checked_rem(self.all.len())?).map(|thread| &thread.runtime)
@@ -53,7 +53,7 @@ impl Drop for Threads {
     fn drop(&mut self) {
         for Thread { end, thread, .. } in self.all.drain(..) {
             drop(end);
-            // The last owner may be a task on one of these threads, which cannot wait for itself.
+            // This value may be dropped by a task on one of these threads, and a thread cannot join itself.
             if thread.thread().id() != std::thread::current().id() && thread.join().is_err() {
                 tracing::error!("a thread of raft groups panicked");
             }

@@ -14,7 +14,8 @@ pub(super) struct Sizes {
 }
 
 impl Sizes {
-    /// Records a new entry. At the start, one call records all existing entries together. `index`: the first of them.
+    /// Records the size of a new entry. When the log is opened, a single call records all existing entries, with the index of the first
+    /// one.
     pub(super) fn add(&mut self, index: u64, bytes: u64) {
         if self.marks.back().is_none_or(|(_, before)| self.written - before >= STEP) {
             self.marks.push_back((index, self.written));

@@ -1,4 +1,4 @@
-//! Tests groups while one node is away.
+//! Tests groups while one node is unreachable.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -41,7 +41,7 @@ fn a_node_that_is_away_is_tried_again_after_a_pause() {
         let (start, before) = (Instant::now(), tries.load(Ordering::Relaxed));
         tokio::time::sleep(Duration::from_secs(2)).await;
         let tried = tries.load(Ordering::Relaxed) - before;
-        // One call after each pause, and the heartbeats.
+        // Allow one call after each backoff, plus the heartbeats.
         let most = 10 + start.elapsed().as_millis() / 50;
         assert!(tried as u128 <= most, "{tried} tries in {:?}", start.elapsed());
         for node in nodes {

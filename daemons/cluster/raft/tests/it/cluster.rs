@@ -23,7 +23,8 @@ struct Cluster {
 fn options() -> RaftOptions {
     RaftOptions {
         heartbeat: Duration::from_millis(50),
-        // Longer than a busy machine may pause. If the leader changed by chance, the outcome of its commands in flight would be unknown.
+        // The timeouts are longer than the pauses of a busy machine. An accidental change of leader would leave commands with an unknown
+        // outcome.
         election_min: Duration::from_millis(1_500),
         election_max: Duration::from_millis(3_000),
         purge_step_entries: 16,
@@ -54,7 +55,7 @@ async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Index of the leader among `alive`, once it accepts a command.
+/// Proposes a command on the nodes in `alive` until one accepts it. Returns the index of that node, which is the leader.
 async fn propose_somewhere(cluster: &Cluster, alive: &[usize], command: &'static [u8]) -> usize {
     let start = Instant::now();
     loop {
@@ -98,7 +99,7 @@ fn three_nodes_elect_replicate_and_survive_the_loss_of_the_leader() {
             until("second command", || told(&cluster.nodes[*index].data, ID) == ["one", "two"]).await;
         }
 
-        // It comes back and catches up.
+        // The old leader comes back and catches up.
         cluster.nodes[leader].groups.close(ID).await;
         let node = &cluster.nodes[leader];
         node.groups.open(ID, Rows::boxed(&node.data, ID)).await.unwrap();
@@ -158,8 +159,8 @@ fn one_node_grows_to_three_and_late_nodes_get_a_snapshot() {
     });
 }
 
-/// Two voters that restart at once have forgotten their promise to vote for no other leader. If their leader is cut off, it would rely on this
-/// promise for a while, and answer reads.
+/// Followers promise their leader not to vote for others during its lease, and the leader relies on this when it answers reads. A restarted
+/// follower has forgotten whether it made this promise, so it must not vote for one lease.
 #[test]
 fn voters_keep_a_promise_that_they_have_forgotten() {
     block_on(async {

@@ -18,7 +18,7 @@ const ACKS: usize = 3_000;
 /// Child process: proposes ascending numbers for ever, prints each acknowledged one, and sometimes flushes and purges.
 #[test]
 #[ignore = "run by the parent test, which kills it"]
-#[expect(clippy::disallowed_methods, reason = "the parent can hand its child nothing but environment")]
+#[expect(clippy::disallowed_methods, reason = "the parent test can only pass the folder in a variable")]
 fn child() {
     let Ok(dir) = std::env::var(DIR) else { return };
     block_on(async {

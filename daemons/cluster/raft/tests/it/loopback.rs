@@ -27,7 +27,7 @@ impl Default for Loopback {
 }
 
 impl Loopback {
-    /// Creates a network that sends new entries through this function.
+    /// Creates a network that passes each append stream through this function.
     pub(crate) fn through(through: impl Fn(NodeId, Frames) -> Frames + Send + Sync + 'static) -> Self {
         Self { nodes: Nodes::default(), through: Arc::new(through) }
     }

@@ -64,15 +64,14 @@ pub(crate) fn told(db: &DataDb, group: GroupId) -> Vec<Bytes> {
     told
 }
 
-/// Makes one of these nodes the leader of the group. Repeats the request until this is so, because a request may be lost, or the leader may change
-/// meanwhile.
+/// Makes `group[target]` the leader. Repeats the request until it leads, because a request may be lost, or the leader may change meanwhile.
 pub(crate) async fn hand_over(group: &[&Group], target: usize, node: NodeId) {
     let began = Instant::now();
     while !group[target].is_leader() {
         assert!(began.elapsed() < Duration::from_secs(180), "node {node} does not lead");
         for (index, copy) in group.iter().enumerate() {
             if index != target {
-                // Only the leader can do it.
+                // The call fails on all nodes except the leader.
                 drop(copy.transfer_leader(node).await);
             }
         }
@@ -83,7 +82,7 @@ pub(crate) async fn hand_over(group: &[&Group], target: usize, node: NodeId) {
 /// Environment variable with the number of threads for the groups of these tests.
 pub(crate) const THREADS: &str = "WK_RAFT_TEST_THREADS";
 
-#[expect(clippy::disallowed_methods, reason = "a test that runs the others again can hand them nothing else")]
+#[expect(clippy::disallowed_methods, reason = "the test that reruns the others can only pass them a variable")]
 fn threads() -> usize {
     std::env::var(THREADS).map_or(1, |count| count.parse().unwrap())
 }

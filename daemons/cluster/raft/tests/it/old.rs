@@ -126,7 +126,8 @@ impl Lab {
         self.on[&number].group.is_trusted()
     }
 
-    /// Flushes until the beginning of the log is gone. For a while, the node still counts one that was just switched off, and keeps entries for it.
+    /// Flushes until the beginning of the log is purged. This takes several attempts, because a node that was just switched off still
+    /// counts as reachable for a while, and its entries are kept.
     async fn purge(&self, number: u16) {
         let (Machine { node, group, .. }, began) = (&self.on[&number], Instant::now());
         while group.status().purged.is_none() {
@@ -189,7 +190,7 @@ fn a_follower_that_is_set_back_gives_no_vote_to_a_node_with_less_than_it_had() {
         lab.until("a node that knows what it lacks", |lab| !lab.trusts(back)).await;
         let best = lab.stop(leader).await;
         lab.thin.store(false, Ordering::Relaxed);
-        // Also after a restart.
+        // The node must remember this after a restart.
         let old = lab.stop(back).await;
         lab.start(back, old).await;
         assert!(!lab.trusts(back));

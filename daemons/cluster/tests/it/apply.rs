@@ -1,4 +1,5 @@
-//! The machines alone: the same commands give the same rows and answers, whatever the batches and restarts.
+//! Tests that the state machines are deterministic: the same commands give the same rows and answers, regardless of batch sizes and
+//! restarts.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -25,7 +26,7 @@ use crate::client::{Text, frames};
 
 const PLACE: GroupPlace = GroupPlace { group: GroupId(2), shard: 0, shards: 1 };
 
-/// All rows but the applied record, folded.
+/// Hash of all rows except the applied record.
 fn state_hash(db: &DataDb) -> u64 {
     let mut hash = 0;
     for cf in Cf::ALL {
@@ -95,7 +96,7 @@ fn channel_command() -> impl Strategy<Value = Bytes> {
         let consumer = if consumer == 0 { "dispatch" } else { "webhook" };
         encode_cursors(version, [CursorChange { consumer, bucket, index, remove }].into_iter())
     });
-    // A broken command has the known version: a foreign one would stop the machine by design.
+    // Broken commands keep a known version byte, because an unknown version stops the state machine by design.
     let broken = prop::collection::vec(any::<u8>(), 0..40).prop_map(|mut bytes| {
         bytes.insert(0, 1);
         Bytes::from(bytes)
@@ -111,7 +112,8 @@ fn channel_command() -> impl Strategy<Value = Bytes> {
     });
     let forget = (0..4_u8, 0..9_u64)
         .prop_map(|(channel, last_seq)| encode_forget(&Forget { kind: 2, id: &format!("c{channel}"), last_seq, message_ids: Vec::new() }));
-    // Where a channel stands is a matter of luck: that of a new one is known.
+    // An import applies only if `after` matches the end of the channel. Small random values match often enough, and 0 matches a new
+    // channel.
     let import =
         (0..4_u8, 0..4_u64, prop::collection::vec((1..4_u64, 0..3_u8), 0..4), any::<bool>()).prop_map(|(channel, after, old, more)| {
             let (mut records, mut seq) = (BytesMut::new(), after);
@@ -123,7 +125,7 @@ fn channel_command() -> impl Strategy<Value = Bytes> {
             let after_id = if after == 0 { 0 } else { after.cast_signed() + 100 };
             encode_import(&Import { kind: 2, id: &format!("c{channel}"), after_seq: after, after_id, more, records: &records })
         });
-    // Most name the version that the message has: it is seldom edited twice.
+    // Most edits expect version 0, which is usually right, because few messages are edited twice.
     let version = prop_oneof![4 => Just(0), 2 => 1..3_u32];
     let edit = (0..4_u8, 1..12_u64, version, 0..9_i64, 0..4_u8).prop_map(|(channel, seq, expected, now, no)| {
         let text = Text::new(seq.cast_signed() + 100, "u1", &if no == 0 { String::new() } else { format!("no{no}") }, b"new");

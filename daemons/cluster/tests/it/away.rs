@@ -1,8 +1,8 @@
-//! A backend that refuses, hangs, lies and is away for more than a week: at the end it has taken every message, or the message is a dead letter, and
-//! all of it in order.
+//! Tests a backend that refuses requests, hangs, sends broken answers, and is unreachable for more than a week. In the end, each message
+//! must have been accepted or become a dead letter, and the accepted ones must be in order.
 //!
-//! Feeds and store are the real ones. The store runs on the clock of the machine, the feeds on one that is paused: it stands still while a call is
-//! under way, and jumps to the next timer when nothing is.
+//! The journal consumers and the store are the real ones. The store uses the real clock. The consumers use tokio's paused clock, which does
+//! not advance during a call to the store, and otherwise jumps to the next timer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,12 +28,12 @@ use crate::node::{Node, config};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
-/// The clock of the test begins there. Unit: s since 1970.
+/// Start of the simulated time. Unit: s since 1970.
 const BEGIN_S: i64 = 1_700_000_000;
 const CHANNELS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 const ENDPOINT: &str = "crm";
 
-/// The real journal, told in the time of the test.
+/// The real journal, with timestamps in simulated time.
 struct Simulated {
     data: ClusterData,
     real: Handle,
@@ -44,7 +44,7 @@ struct Simulated {
 }
 
 impl Simulated {
-    /// Makes a call on the clock of the machine. Ours stands still meanwhile, because a thread is blocked.
+    /// Makes a call in real time. The simulated clock does not advance meanwhile, because a blocking task is running.
     async fn real<T: Send + 'static>(&self, call: impl Future<Output = T> + Send + 'static) -> T {
         let real = self.real.clone();
         tokio::task::spawn_blocking(move || real.block_on(call)).await.expect("the call ends")
@@ -74,7 +74,7 @@ impl Journal for Simulated {
         let until = Instant::now() + Duration::from_millis(request.wait_ms);
         loop {
             let grew = self.grew.notified();
-            // Most questions of a week have this answer: it needs no call.
+            // Most reads find nothing new. Answer them without calling the store.
             if self.times.lock().range((request.group, request.after + 1)..(request.group + 1, 0)).next().is_none() {
                 if timeout_at(until, grew).await.is_err() {
                     return Ok(pb::JournalReply { upto: request.after, ..Default::default() });
@@ -116,17 +116,17 @@ impl Journal for Simulated {
     }
 }
 
-/// What a backend does from an hour on.
+/// Behaviour of the backend. [`MOODS`] lists the hour at which each one begins.
 #[derive(Debug, Clone, Copy)]
 enum Mood {
     Works,
     /// No request is answered.
     Hangs,
-    /// Whatever comes is answered with garbage, then with 200 and half an answer, and taken the third time.
+    /// The first attempt gets garbage, the second gets status 200 with a truncated body, and the third is accepted.
     Lies,
-    /// It takes everything, after 20 s.
+    /// Every request is accepted after 20 s.
     IsLate,
-    /// Its address is closed.
+    /// Connections are refused.
     Away,
 }
 
@@ -136,7 +136,7 @@ const MOODS: [(u32, Mood); 7] = [
     (9, Mood::Lies),
     (12, Mood::IsLate),
     (15, Mood::Away),
-    // Longer than messages are kept.
+    // The backend was unreachable for longer than messages are kept.
     (15 + 7 * 24 + 12, Mood::Works),
     (u32::MAX, Mood::Works),
 ];
@@ -144,9 +144,9 @@ const MOODS: [(u32, Mood); 7] = [
 struct Backend {
     began: Instant,
     away: AtomicU64,
-    /// Requests that began with a message.
+    /// Number of attempts, by the first message of the request.
     tries: Mutex<BTreeMap<(String, u64), u32>>,
-    /// In order.
+    /// Accepted messages, in the order of their arrival.
     taken: Mutex<Vec<(String, u64)>>,
 }
 
@@ -195,7 +195,7 @@ impl Consumer for Backend {
                 sleep(Duration::from_secs(30)).await;
                 return failure(Trouble::TooMuch, "no answer within 30 s");
             }
-            // The backend has a bug that only some messages show.
+            // The backend always fails on certain messages.
             _ if batch.messages.iter().any(|message| &message.body[..] == b"bad") => {
                 return failure(Trouble::Refused, "backend answered 500");
             }
@@ -221,7 +221,7 @@ fn terms() -> Terms {
     }
 }
 
-/// A client of the node, which is the only process of its table.
+/// Connects to the cluster daemon, through a node table that lists no other process.
 fn client(socket: &std::path::Path) -> ClusterData {
     let row = node::Instance {
         name: "cluster@0".into(),
@@ -235,7 +235,7 @@ fn client(socket: &std::path::Path) -> ClusterData {
     ClusterData::connect(TableWatch::from_channel(watch::channel(Arc::new(table)).1))
 }
 
-/// Stores messages for as long as the moods last, some of them bad; returns where each one is.
+/// Stores messages until the backend has gone through all of [`MOODS`]. Some are messages that it refuses. Returns the position of each.
 async fn talk(journal: &Simulated) -> Vec<(String, u64, u32, u64)> {
     let (mut stored, mut id) = (Vec::new(), 0);
     let end = HOUR * (MOODS[5].0 + 2);
@@ -257,7 +257,7 @@ async fn talk(journal: &Simulated) -> Vec<(String, u64, u32, u64)> {
         stored.extend(journal.append(&batches).await);
         sleep(HOUR / 2).await;
     }
-    // What is refused last waits until others are taken.
+    // Store more messages, because a refused message becomes a dead letter only if others are accepted in between.
     for round in 0..60 {
         id += 1;
         let now = journal.now_s().to_string();
@@ -272,7 +272,7 @@ async fn letters(journal: &Simulated) -> Vec<pb::DeadLetter> {
     journal.real(async move { data.dead(ENDPOINT, None, 1_000).await }).await.expect("dead letters").letters
 }
 
-/// Where the message is, if not with the backend.
+/// Whether a dead letter covers the message.
 fn is_dead(letters: &[pb::DeadLetter], (channel, seq, group, index): &(String, u64, u32, u64)) -> bool {
     letters.iter().any(|letter| match &letter.what {
         Some(What::Message(place)) => place.channel.as_ref().is_some_and(|of| of.id == *channel) && u64::from(place.seq) == *seq,

@@ -1,4 +1,4 @@
-//! Looking through the messages of a node in this process, over a real socket.
+//! Tests searches and lists, with a node in this process and a real socket.
 #![expect(clippy::unwrap_used, reason = "helpers of tests: a failure here is a failure of the test")]
 
 use wk_link::record::Stored;
@@ -24,7 +24,7 @@ async fn search(client: &mut Client, request: pb::SearchRequest) -> (Vec<(String
     (reply.messages.iter().map(|found| (found.channel.clone().unwrap().id, id(found))).collect(), reply.next)
 }
 
-/// Messages of three groups with real ids, in the order in which they were stored.
+/// Stores messages with real ids in three groups. Returns the channel and id of each, in the order in which they were stored.
 async fn chat(client: &mut Client, count: usize) -> Vec<(String, i64)> {
     let mut all = Vec::new();
     for (n, id) in client.alloc(count).await.into_iter().enumerate() {
@@ -47,7 +47,7 @@ async fn messages_are_found_by_every_name() {
         channel: Some(group("g1")),
         seqs: vec![7, 999, 1],
         message_ids: vec![own[99], 5, own[0], all[0].1, own[50]],
-        // Both users have used each number: the newer message is meant.
+        // Both users have used each client number, so the newer message must be found.
         client_msg_nos: vec!["no3".into(), "none".into()],
         ranges: Vec::new(),
     };
@@ -79,7 +79,7 @@ async fn many_names_are_one_walk() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::open_with(folder.path(), &config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    // Ids of a minute, one in five unused; the senders are no members.
+    // Only every fifth id belongs to a message. The sender is not a member, so the index cannot be used.
     let id = |n: i64| (1_000_000 + n * 10) << 22;
     let texts: Vec<Text> = (1..=5_000).map(|n| Text::new(id(n * 5), "eve", &format!("no{n}"), b"x")).collect();
     for part in texts.chunks(500) {
@@ -131,7 +131,7 @@ async fn a_search_by_id_goes_on_where_its_time_was_over() {
             if next.is_none() {
                 break;
             }
-            assert!(requests < 3_000 && next != request.from, "it stands still");
+            assert!(requests < 3_000 && next != request.from, "no progress");
             request.from = next;
         }
         assert_eq!(found, wanted, "after {requests} requests");
@@ -156,12 +156,12 @@ async fn pages_of_a_search_have_every_message_once() {
         request.from = next;
     }
     let mut seen = pages.concat();
-    // Within a channel the order is exact, between them to the second.
+    // The order is exact within a channel. Between channels it is only exact to the second.
     for channel in ["g0", "g1", "g2"] {
         let of = |list: &[(String, i64)]| list.iter().filter(|(id, _)| id == channel).map(|(_, id)| *id).collect::<Vec<_>>();
         assert_eq!(of(&seen), of(&all).into_iter().rev().collect::<Vec<_>>());
     }
-    // Back again from the last message of a page, named as a client names it.
+    // Page backwards from the last message of a page. Like a client, give its id and sequence but not its channel.
     let last = pages[2].last().unwrap().clone();
     let seq = all.iter().filter(|(channel, id)| *channel == last.0 && *id <= last.1).count();
     let from = Some(pb::Place { message_id: last.1, seq: u32::try_from(seq).unwrap(), channel: None });
@@ -185,7 +185,7 @@ async fn a_search_goes_on_behind_the_channels_that_it_looks_at() {
         client.append(append(&batches)).await.unwrap();
     }
     let mut request = pb::SearchRequest { payload: b"none".to_vec(), limit: 1, ..Default::default() };
-    // A search also ends where its time is over.
+    // A request may also end at its time limit, so the number of requests varies.
     let mut searches = 0;
     loop {
         let (found, next) = search(&mut client, request.clone()).await;
@@ -194,7 +194,7 @@ async fn a_search_goes_on_behind_the_channels_that_it_looks_at() {
         if next.is_none() {
             break;
         }
-        assert_ne!(next, request.from, "it stands still");
+        assert_ne!(next, request.from, "no progress");
         request.from = next;
     }
     assert!(searches > 1, "one channel is left after the first");

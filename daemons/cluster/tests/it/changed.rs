@@ -1,4 +1,4 @@
-//! Messages whose payload a hook has changed: they are found by what was sent.
+//! Tests messages whose payload a hook has changed. Duplicates are recognised by the payload that the client sent.
 
 use bytes::BytesMut;
 use wk_link::record::{ChannelBatch, Message, Stored, encode_changed, encode_message};
@@ -40,11 +40,11 @@ async fn a_changed_message_is_stored_once_whatever_its_repetition_holds() {
     let (first, again) = (changed(1, b"****"), changed(1, b"****"));
     let stored = client.append(append(&[&first, &again])).await.unwrap();
     assert_eq!((&*stored[0].message_seqs, &*stored[0].duplicates), (&[1_u64, 1][..], &[false, true][..]));
-    // The client's repetition: changed in another way, or not at all because the hook is gone.
+    // The client repeats the message. The hook changes it differently, or not at all.
     let (other, plain) = (changed(2, b"####"), encode_message(&message(3, b"damn")));
     let stored = client.append(append(&[&other, &plain])).await.unwrap();
     assert_eq!((&*stored[0].message_ids, &*stored[0].duplicates), (&[1_i64, 1][..], &[true, true][..]));
-    // What it was changed to was never sent: a message of its own.
+    // A message that is sent with the changed payload is not a duplicate.
     let stored = client.append(append(&[&encode_message(&message(4, b"****"))])).await.unwrap();
     assert_eq!((&*stored[0].message_ids, &*stored[0].message_seqs), (&[4_i64][..], &[2_u64][..]));
 

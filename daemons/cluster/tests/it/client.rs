@@ -17,7 +17,7 @@ use wk_proto::cluster::v1::request::Op;
 use wk_rpc::clock::unix_ms;
 use wk_types::{ChannelType, IdLease, IdMaker};
 
-/// How long anything may take on the busiest machine.
+/// Timeout for any step, long enough for a very busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Number of the last client that got a lane for message ids.
@@ -47,7 +47,7 @@ impl Client {
 
     pub(crate) async fn send(&mut self, op: Op) -> u64 {
         self.next += 1;
-        // The daemon may have been killed: the caller sees it in `reply`.
+        // The error is ignored: if the daemon was killed, the caller notices it in `reply`.
         let _gone = self.requests.send(pb::Request { id: self.next, op: Some(op) }).await;
         self.next
     }
@@ -80,7 +80,7 @@ impl Client {
         }
     }
 
-    /// For what the daemon looks through only as long as its time is not over: a busy machine is asked again.
+    /// Makes a call that has a time limit in the daemon, such as a search. Retries if it fails because the machine is busy.
     pub(crate) async fn call_patiently(&mut self, op: Op) -> ReplyResult {
         let began = Instant::now();
         loop {
@@ -147,7 +147,7 @@ impl Client {
     }
 }
 
-/// One message as tests make them.
+/// A message for tests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Text {
     pub(crate) id: i64,

@@ -1,4 +1,4 @@
-//! A clock that was wrong: nothing waits for it, and nothing that came afterwards is wrong.
+//! Tests a system clock that was wrong for a while. It must not delay a start, or affect later messages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,7 +36,7 @@ async fn a_start_waits_for_no_clock() {
     let folder = tempfile::tempdir().unwrap();
     let config = config(folder.path(), 4);
     Node::open_with(folder.path(), &config).await.unwrap().close().await;
-    // As an earlier release leaves it when its clock was a year ahead.
+    // Write the id ceiling that an earlier release leaves if its clock was a year ahead.
     let ceiling_ms = unix_ms() + 365 * DAY_MS;
     let mut write = LogWrite::new(GroupId(0), Durability::Synced);
     write.meta.push((MetaTag::IdCeiling, Bytes::copy_from_slice(&ceiling_ms.to_be_bytes())));
@@ -62,7 +62,7 @@ async fn ids_go_on_above_those_of_the_messages_when_the_log_is_lost() {
     let folder = tempfile::tempdir().unwrap();
     let config = config(folder.path(), 4);
     let node = Node::open_with(folder.path(), &config).await.unwrap();
-    // The clock was ahead when it came.
+    // The clock was a year ahead when this message arrived.
     let ahead = first_id(unix_ms() + 365 * DAY_MS, NodeId(1001), 3);
     Client::connect(&node.socket).await.append(append(&[("g", vec![Text::new(ahead, "ann", "no1", b"x")])])).await.unwrap();
     node.close().await;
@@ -74,7 +74,7 @@ async fn ids_go_on_above_those_of_the_messages_when_the_log_is_lost() {
     node.close().await;
 }
 
-/// The only channel group of a node that begins.
+/// Creates the state machine of the only channel group, as at the start of a node.
 fn machine(db: &DataDb, newest: &Newest) -> ChannelMachine {
     let place = GroupPlace { group: GroupId(2), shard: 0, shards: 1 };
     let mut machine = ChannelMachine::new(place, db.clone(), 2, watch::channel(0).0, newest.clone(), ApplyMetrics::detached());
@@ -82,7 +82,7 @@ fn machine(db: &DataDb, newest: &Newest) -> ChannelMachine {
     machine
 }
 
-/// Messages of a channel that were stored at these times; their ids say when they came. Returns what the machine answered.
+/// Stores one message for each pair in `times`: the time in its id, and the clock when it is stored. Returns the stored times in seconds.
 fn store(machine: &mut ChannelMachine, times: &[(i64, i64)]) -> Vec<i64> {
     let entry = |(index, (came_ms, clock_ms)): (u64, &(i64, i64))| {
         let id = first_id(*came_ms, NodeId(1), 0) + index.cast_signed();
@@ -123,7 +123,7 @@ fn the_newest_id_is_known_before_a_takeover_without_a_look_at_the_channels() {
     let mut machine = machine(&db, &newest);
     assert!(newest.is_behind());
     assert_eq!(newest.get(&db).unwrap(), 7, "of an earlier life");
-    // Whatever reads the channels from now on fails.
+    // Damage the row, so that any further read of the channels fails.
     put(b"no row");
     assert!(!newest.is_behind());
     store(&mut machine, &[(NOW_MS + DAY_MS, NOW_MS)]);
@@ -140,7 +140,7 @@ fn a_limit_of_age_removes_nothing_young_because_a_clock_was_behind() {
     let folder = tempfile::tempdir().unwrap();
     let db = DataDb::open(folder.path(), &Options::default()).unwrap();
     let (old, young) = ((NOW_MS - 180 * DAY_MS, NOW_MS - 180 * DAY_MS), (NOW_MS - DAY_MS, NOW_MS - DAY_MS));
-    // The machine began in 1970, until it had asked for the time.
+    // The machine booted with its clock in 1970, and stored messages before the clock was synchronised.
     let behind = (NOW_MS - DAY_MS, 5_000);
     store(&mut machine(&db, &Newest::default()), &[vec![old; 2], vec![young; 4], vec![behind; 5], vec![young; 5]].concat());
     let age = Limits { age_s: Some(90 * 86_400), ..Limits::default() };

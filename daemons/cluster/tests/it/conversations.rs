@@ -1,4 +1,4 @@
-//! Conversations, debts and offers of a node in this process, over a real socket.
+//! Tests conversations, debts and offers (`docs/cluster.md` §7), with a node in this process and a real socket.
 
 use wk_link::record::Stored;
 use wk_proto::cluster::v1 as pb;
@@ -35,7 +35,7 @@ async fn propose(client: &mut Client, commands: Vec<pb::Command>) -> u64 {
     }
 }
 
-/// Channel, read, deleted and commands of each conversation.
+/// Returns the channel and the positions `read`, `deleted` and `commands` of each conversation, and whether there are more.
 async fn conversations(client: &mut Client, uid: &str, after: Option<&str>, limit: u32) -> (Vec<(String, [u32; 3])>, bool) {
     let request = pb::ConversationsRequest { uid: uid.into(), after: after.map(group), limit };
     let Ok(ReplyResult::Conversations(reply)) = client.call(Op::Conversations(request)).await else { unreachable!("no conversations") };
@@ -128,7 +128,7 @@ async fn a_head_knows_the_newest_own_message_of_everybody() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::open_with(folder.path(), &config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    // Eight write in turn, so each but the last four was pushed out of the channel's row.
+    // Eight users write in turn. The row of the channel holds only the last four senders, so the others move to index rows.
     for id in 1..=20 {
         client.append(append(&[("g", vec![Text::new(id, &format!("u{}", id % 8), "", b"x")])])).await.unwrap();
     }

@@ -1,4 +1,4 @@
-//! The real binary, killed again and again: nothing acknowledged is lost, nothing is stored twice.
+//! Kills the real binary several times. No acknowledged message may be lost, and none may be stored twice.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -21,7 +21,7 @@ struct Work {
     texts: Vec<Text>,
 }
 
-/// What an acknowledged message is known by: channel, and client number or id.
+/// Key of an acknowledged message: its channel, and its client number or id.
 type Name = (String, String);
 
 fn name(work: &Work, text: &Text) -> Name {
@@ -63,7 +63,7 @@ async fn make_work(client: &mut Client, round: usize, history: &mut History) -> 
     work
 }
 
-/// Sends everything, takes at most `acks` answers; returns what was not acknowledged.
+/// Sends all requests, and reads at most `acks` replies. Returns the requests that were not acknowledged.
 async fn push(client: &mut Client, work: Vec<Work>, acks: usize, history: &mut History) -> Vec<Work> {
     let mut open = BTreeMap::new();
     for work in work {
@@ -88,7 +88,7 @@ async fn kill_nine_loses_nothing_acknowledged() {
     for round in 0..ROUNDS {
         let daemon = Daemon::start(folder.path(), "cluster:\n  slotGroupCount: 4\n");
         let mut client = Client::connect(&daemon.socket).await;
-        // Unknown outcomes first, unchanged; then everything acknowledged once more, which must change nothing.
+        // First repeat the requests with an unknown outcome. Then repeat all acknowledged ones, which must change nothing.
         let left = push(&mut client, std::mem::take(&mut unknown), usize::MAX, &mut history).await;
         assert!(left.is_empty());
         assert!(push(&mut client, all.clone(), usize::MAX, &mut history).await.is_empty());
@@ -107,7 +107,8 @@ async fn kill_nine_loses_nothing_acknowledged() {
 }
 
 #[expect(clippy::unwrap_used, clippy::expect_used, reason = "helper of a test: a failure here is a failure of the test")]
-/// Every channel's (channel, sequence): dense, and everything acknowledged where it was said to be.
+/// Returns channel and sequence of all stored messages. Checks that there are no gaps, and that each message has its acknowledged id and
+/// sequence.
 async fn read_all(client: &mut Client, history: &History) -> HashSet<(String, u64)> {
     let mut log = HashSet::new();
     for n in 0..CHANNELS {

@@ -1,4 +1,4 @@
-//! Messages that change, on a whole node.
+//! Tests edits of messages, with a node in this process.
 
 use wk_link::record::Stored;
 use wk_proto::cluster::v1 as pb;
@@ -57,7 +57,7 @@ async fn an_edit_counts_once_and_stays() {
     assert_eq!(client.edit(edit(2, 0, "r1", "B")).await.unwrap().version, 1);
     let (seqs, last_ms) = edited(&mut client, 0).await;
     assert_eq!((&*seqs, edited(&mut client, done.time_ms).await), (&[1, 2][..], (vec![2], last_ms)));
-    // Their sender has not heard that they are stored.
+    // The sender got no acknowledgement and repeats the original messages. They must be recognised as duplicates.
     let again = client.append(append(&[("g1", sent)])).await.unwrap().remove(0);
     assert_eq!((&*again.message_seqs, &*again.duplicates), (&[1, 2, 3][..], &[true; 3][..]));
     client.call(Op::Delete(pb::FindRequest { channel: Some(group("g1")), seqs: vec![2], ..Default::default() })).await.unwrap();
@@ -96,6 +96,6 @@ async fn a_restore_brings_older_texts_back_and_says_so() {
     assert!(epoch(&mut client).await > 0);
     assert_eq!(all(&mut client).await, texts(&[("A", 1)]));
     let new = client.edit(edit(1, 1, "r3", "new")).await.unwrap();
-    assert!(new.time_ms > lost.time_ms, "who has seen the lost edit gets this one");
+    assert!(new.time_ms > lost.time_ms, "a client that saw the lost edit must get this one");
     node.close().await;
 }

@@ -1,4 +1,4 @@
-//! Full disks of single nodes.
+//! Tests clusters in which the disk of one node is full.
 
 use tempfile::TempDir;
 use wk_cluster::config::Config;
@@ -17,11 +17,11 @@ async fn a_node_without_room_for_its_copies_says_so_and_goes_on() {
     let config = serves(folders[0].path(), first_port);
     let first = Node::open_with(folders[0].path(), &config).await.unwrap();
     let mut client = Client::connect(&first.socket).await;
-    // More than a copy keeps in memory.
+    // Store enough data that a snapshot has to be staged on disk.
     for id in 1..=400 {
         assert_eq!(client.append(append(&[("g", vec![Text::new(id, "ann", "", &[7; 30_000])])])).await.unwrap()[0].error, None);
     }
-    // Afterwards the log does not begin at its first entry, so a new node needs a copy.
+    // The stop purges the beginning of the log, so a new node needs a snapshot.
     first.close().await;
     let first = Node::open_with(folders[0].path(), &config).await.unwrap();
 
@@ -65,7 +65,7 @@ async fn a_node_whose_disk_is_full_lets_another_one_serve() {
     let said = third.engine().steward().unwrap().links().seen(NodeId(1001)).said.unwrap();
     assert!(said.cannot_store.contains("nearly full"), "{}", said.cannot_store);
 
-    // It is not the turn of the full one, although the others are to rest.
+    // When the serving node is drained, the node with the full disk must not take over.
     let mut service = NodesClient::new(wk_rpc::dial(&second.socket).await.unwrap());
     let home = nodes(&second).await.home;
     service.drain(DrainRequest { node: home, drained: true }).await.unwrap();

@@ -1,5 +1,5 @@
-//! Random histories of conversations: after each step the machines say what a simple model says.
-//! Each run draws a few hundred new ones; `PROPTEST_CASES=10000` asks for more.
+//! Tests conversations with random sequences of events, called *histories*. The state machines must agree with a simple model. Each run
+//! generates a few hundred new histories; set `PROPTEST_CASES=10000` for more.
 
 mod edits;
 mod imports;
@@ -30,7 +30,7 @@ use model::{Debt, Model, Position};
 use world::World;
 
 const USERS: usize = 5;
-/// Users and others who write: more than a channel's row has room for.
+/// Number of senders, including the users. It is more than the row of a channel can hold.
 const WRITERS: usize = 8;
 const DEVICES: usize = 2;
 const CHANNELS: [(&str, ChannelType); 6] = [
@@ -42,35 +42,35 @@ const CHANNELS: [(&str, ChannelType); 6] = [
     ("ann@bot", ChannelType::AGENT),
 ];
 
-/// A mistake that the histories must find.
+/// An injected bug that the tests must find.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
-    /// A position is put, not merged.
+    /// A position is overwritten instead of merged.
     Put,
-    /// The newest own message is not known, so it counts.
+    /// A user's own messages count as unread.
     OwnCounts,
-    /// An offer takes the place of the one before.
+    /// An offer replaces the previous one.
     OfferOverwrites,
 }
 
 #[derive(Debug, Clone)]
 enum Event {
-    /// Channel, writer, as a command.
+    /// Sends a message. Fields: channel, sender, whether it is a command.
     Send(usize, usize, bool),
-    /// The newest message of a channel comes once more.
+    /// Repeats the newest message of a channel.
     Repeat(usize),
-    /// The first message that a worker sees: channel, user, of a command.
+    /// Creates a missing conversation, as a worker does for a first message. Fields: channel, user, whether the message is a command.
     First(usize, usize, bool),
-    /// A list changes: channel, user, joins.
+    /// Changes a member list. Fields: channel, user, true to join or false to leave.
     List(usize, usize, bool),
-    /// The owner pays so many debts.
+    /// The owner of the channel pays this many debts.
     Pay(usize),
-    /// Channel, user, messages that stay unread.
+    /// Marks messages as read. Fields: channel, user, number of messages that stay unread.
     Read(usize, usize, u32),
     Delete(usize, usize),
-    /// A device receives a command: channel, user, commands behind it.
+    /// A device receives a command. Fields: channel, user, number of newer commands.
     Receive(usize, usize, u32),
-    /// Offline commands: user, device, at most so many.
+    /// Fetches offline commands. Fields: user, device, maximum number.
     Sync(usize, usize, usize),
     Ack(usize, usize),
     /// The log is applied in batches of these sizes.
@@ -82,7 +82,7 @@ enum Event {
 fn event() -> impl Strategy<Value = Event> {
     let (channel, user) = (0..CHANNELS.len(), 0..USERS);
     let place = (channel.clone(), user);
-    // Most commands are fetched by one user, so that his devices meet.
+    // One user fetches most commands, so that requests of this user's devices overlap.
     let fetcher = prop_oneof![3 => Just(0), 1 => 0..USERS];
     prop_oneof![
         300 => (channel.clone(), 0..WRITERS, prop::bool::weighted(0.4)).prop_map(|(c, w, command)| Event::Send(c, w, command)),
@@ -96,7 +96,7 @@ fn event() -> impl Strategy<Value = Event> {
         150 => (fetcher.clone(), 0..DEVICES, 1..6_usize).prop_map(|(u, device, limit)| Event::Sync(u, device, limit)),
         150 => (fetcher, 0..DEVICES).prop_map(|(u, device)| Event::Ack(u, device)),
         120 => prop::collection::vec(1..5_usize, 0..4).prop_map(Event::Apply),
-        // These wait for the disk.
+        // These events are rare, because they are slow.
         1 => Just(Event::Flush),
         1 => Just(Event::Crash),
     ]
@@ -110,7 +110,7 @@ struct History<'a> {
     fault: Option<Fault>,
     /// Log index of each debt.
     owed: Vec<u64>,
-    /// What each device would acknowledge.
+    /// Sequence that each device will acknowledge.
     devices: [[u32; DEVICES]; USERS],
     /// Newest message of each channel, for repetitions.
     newest: [Option<(Text, bool)>; CHANNELS.len()],
@@ -217,7 +217,7 @@ impl History<'_> {
         self.model.change(user, channel, (read, deleted, 0), true);
     }
 
-    /// A member is added or removed: list and debt are one entry.
+    /// Adds or removes a member. The change of the list and its debt are in one log entry.
     fn list(&mut self, channel: usize, user: usize, joins: bool) {
         let (last, last_command) = (self.model.last(channel), self.model.last_command(channel));
         let (reference, uids) = (self.channel(channel, false), vec![self.uid(user)]);
@@ -230,7 +230,7 @@ impl History<'_> {
         self.model.debts.push(Debt { channel, joins, user, last, last_command });
     }
 
-    /// The owner pays the oldest debts, as the cluster has them.
+    /// Pays the oldest debts as the owner of the channel would, after reading them from the database.
     fn pay(&mut self, count: usize) -> Result<(), TestCaseError> {
         self.world.apply(&[2]);
         let count = count.min(self.model.debts.len());
@@ -257,7 +257,7 @@ impl History<'_> {
         Ok(())
     }
 
-    /// Offline commands, read as the api does it.
+    /// Reads offline commands in the same way as the api.
     fn sync(&mut self, user: usize, device: usize, limit: usize) -> Result<(), TestCaseError> {
         self.world.apply(&[1, 4]);
         let mut got: Vec<Position> = Vec::new();
@@ -293,7 +293,7 @@ impl History<'_> {
         Ok(())
     }
 
-    /// Every answer equals the model's.
+    /// Checks that all conversations and unread counts agree with the model.
     fn check(&self) -> Result<(), TestCaseError> {
         let db = &self.world.db;
         for user in 0..USERS {
@@ -317,7 +317,8 @@ impl History<'_> {
     }
 }
 
-/// Many histories share a world: opening a database takes longer than most of them. Each has users and channels of its own.
+/// Runs one history. Histories share a `World`, because opening a database takes longer than most of them. Each has its own users and
+/// channels.
 fn run(world: &Mutex<World>, events: &[Event], fault: Option<Fault>) -> Result<(), TestCaseError> {
     static RUNS: AtomicU64 = AtomicU64::new(0);
     let mut history = History {

@@ -1,4 +1,4 @@
-//! Channels of another server move in: what clients, backends and operators see of it.
+//! Tests the import of channels from another server.
 
 use bytes::BytesMut;
 use wk_link::record::{Stored, encode_row};
@@ -11,12 +11,12 @@ use wk_proto::cluster::v1::request::Op;
 use crate::client::{Client, Text, append, group};
 use crate::node::{Node, config};
 
-/// Old message `n`.
+/// Message `n` of the old server.
 fn old(n: u32) -> Text {
     Text::new(i64::from(n) + 1000, "ann", &format!("no{n}"), b"old")
 }
 
-/// A request for a channel that ends with old message `after`; 0: with none.
+/// Creates a request that continues after the old message `after`. 0: the channel is empty.
 fn request(channel: &str, after: u32, seqs: impl IntoIterator<Item = u32>, more: bool) -> pb::ImportRequest {
     let mut records = BytesMut::new();
     for seq in seqs {
@@ -61,13 +61,13 @@ async fn a_claimed_channel_waits_for_its_old_messages_and_goes_on_behind_them() 
     assert_eq!(import(&mut client, request("g", 0, 1..=200, true)).await, Ok((true, 200)));
     node.close().await;
 
-    // Another life of the import finds what was claimed and where it stands.
+    // After a restart, the import finds the claimed channels and its position in them.
     let node = Node::open_with(folder.path(), &config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     assert_eq!(claimed(&mut client).await, ["empty", "g", "g____cmd"]);
     let stands = client.lookup(Of::LastSeq(group("g"))).await;
     assert_eq!((stands.number, stands.message_id, stands.claimed), (200, old(200).id, true));
-    // A client repeats its last message and has a new one: each has its own answer.
+    // A client sends a new message and repeats an imported one. Only the new one is refused, with sequence 0.
     let both = client.append(append(&[("g", vec![Text::new(5000, "ben", "new", b"new"), Text { id: 7000, ..old(200) }])])).await.unwrap();
     assert_eq!((&both[0].error, &*both[0].message_seqs, &*both[0].duplicates), (&None, &[0, 200][..], &[false, true][..]));
     assert_eq!(import(&mut client, request("g", 100, 101..=300, true)).await, Ok((false, 200)), "it does not follow");
@@ -77,14 +77,14 @@ async fn a_claimed_channel_waits_for_its_old_messages_and_goes_on_behind_them() 
     }
     assert_eq!(claimed(&mut client).await, [""; 0]);
 
-    // What its sender repeats is known; what is new goes on behind it, and the last request may still come once more.
+    // A repeated old message is a duplicate, and a new message gets the next sequence. The last import request can still be repeated.
     let again = client.append(append(&[("g", vec![Text { id: 7000, ..old(205) }])])).await.unwrap();
     assert_eq!((again[0].message_ids[0], again[0].message_seqs[0], again[0].duplicates[0]), (old(205).id, 205, true));
     assert_eq!(client.append(new()).await.unwrap()[0].message_seqs, [206]);
     assert_eq!(import(&mut client, request("g", 200, [201, 205], false)).await, Ok((true, 206)));
     assert_eq!(import(&mut client, request("g", 205, 206..=210, false)).await, Ok((false, 206)), "both servers have messages of their own");
 
-    // The journal has one message.
+    // Only the new message is in the journal.
     let mut entries = Vec::new();
     for group in 0..4 {
         entries.extend(client.journal(pb::JournalRequest { group, limit: 100, ..Default::default() }).await.entries);
@@ -105,7 +105,7 @@ async fn the_events_of_an_old_stream_go_with_its_message() {
     let save = pb::EventsChange { of: Some(of.clone()), events: Some(events), pieces: Vec::new() };
     let save = pb::Command { routing_id: "g".into(), change: Some(pb::command::Change::Events(save)) };
     let stream = pb::StreamRow { channel: Some(group("g")), from_uid: "ann".into(), message_id: old(2).id };
-    // Each of them may come twice.
+    // A save may be repeated.
     for command in [&save, &stream.put(&old(2).no), &save] {
         client.call(Op::Propose(pb::ProposeRequest { commands: vec![command.clone()] })).await.unwrap();
     }

@@ -1,4 +1,4 @@
-//! A raft log that is not there, or not whole: the node waits for its operator, with the real binary and real files.
+//! Tests a missing or damaged raft log, with the real binary and real files. The node must not start until the operator accepts the loss.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -13,7 +13,7 @@ use crate::start::Daemon;
 
 const EVERYTHING: &str = "  acceptLogLoss: everything\n";
 
-/// The log has a disk of its own.
+/// Configuration lines that put the raft log on a separate disk.
 fn apart(disk: &Path, more: &str) -> String {
     format!("  raftDir: \"{}\"\n{more}", disk.display())
 }
@@ -42,7 +42,7 @@ fn copy_folder(from: &Path, to: &Path) {
 async fn a_log_that_is_not_mounted_is_waited_for() {
     let folder = tempfile::tempdir().unwrap();
     let (disk, away) = (folder.path().join("disk"), folder.path().join("away"));
-    // Several lives, so that the state is of a later term than a fresh log would begin with.
+    // Start several times, so that the state has a higher term than a new log would have.
     for life in 0..3 {
         let daemon = Daemon::start(folder.path(), &apart(&disk, ""));
         let mut client = Client::connect(&daemon.socket).await;
@@ -66,7 +66,7 @@ async fn a_log_that_is_not_mounted_is_waited_for() {
     drop(client);
     assert_eq!(daemon.stop().await, 0);
 
-    // The disk is dead, and the operator says so once.
+    // The disk is lost. The operator accepts the loss for one start, and the next start needs no setting.
     fs::remove_dir_all(&disk).unwrap();
     for accepted in [EVERYTHING, ""] {
         let daemon = Daemon::start(folder.path(), &apart(&disk, accepted));
@@ -125,7 +125,7 @@ async fn a_torn_end_is_cut_and_damage_waits_for_the_operator() {
     send(&mut client, 1..101).await;
     send(&mut client, 101..201).await;
     daemon.kill();
-    // A batch of which only the beginning arrived.
+    // Simulate a batch that was only partly written.
     let log = fs::File::options().write(true).open(newest(&disk)).unwrap();
     let end = log.metadata().unwrap().len();
     log.write_all_at(&[1, 2, 3, 4, 100, 0, 1, 5, 5, 5, 0, 0, 0], end).unwrap();
@@ -158,7 +158,7 @@ async fn a_full_disk_refuses_at_once_and_is_named() {
     let node = node::Node::open_with(folder.path(), &full).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let error = loop {
-        // The first look at the disk comes with the first second.
+        // Retry, because the node first checks its disk up to a second after the start.
         match client.append(append(&[("g", vec![Text::new(1, "ann", "", b"text")])])).await {
             Ok(_) => tokio::task::yield_now().await,
             Err(error) => break error,

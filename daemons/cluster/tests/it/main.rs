@@ -1,4 +1,4 @@
-//! Tests of the cluster daemon through its public parts: machines alone, a node in process, the real binary.
+//! Tests of the cluster daemon at three levels: the state machines alone, a node in the test process, and the real binary.
 
 mod apply;
 mod away;

@@ -1,5 +1,5 @@
-//! Conversations with news: one question, which remembers the channels of earlier ones, must find the same conversations as a list of all of them with
-//! the heads of their channels.
+//! Tests `NewsRequest`, which uses a cache of the last sequences of channels. It must find the same conversations as listing all of them
+//! and reading the head of each channel.
 
 use bytes::{BufMut, BytesMut};
 use proptest::prelude::*;
@@ -27,7 +27,7 @@ use crate::client::{Client, Text, append, group};
 use crate::node::{self, config};
 use crate::readers::Machines;
 
-/// More users than the row of a channel has places for senders.
+/// Number of users. It is more than the number of senders that the row of a channel can hold.
 const USERS: usize = 6;
 const CHANNELS: usize = 6;
 const NOW_MS: i64 = 1_789_300_800_000;
@@ -49,7 +49,7 @@ enum Step {
     Command,
     Join,
     Leave,
-    /// Put on the deny list: commands go on.
+    /// Put on the deny list: the chat is removed, but commands are still delivered.
     Deny,
     Read(u32),
     /// Delete the conversation.
@@ -166,7 +166,7 @@ impl Node {
     }
 }
 
-/// The answer to `request`, from all conversations and the heads of their channels.
+/// Computes the expected answer to `request` from all conversations and the heads of their channels.
 fn one_by_one(db: &DataDb, request: &pb::NewsRequest) -> Vec<pb::News> {
     let uid = request.uid.as_str();
     let rows = conversations(db, &pb::ConversationsRequest { uid: uid.into(), after: None, limit: 100 })
@@ -256,7 +256,7 @@ fn an_answer_that_does_not_fit_says_so() {
     assert_eq!(refusal(pb::NewsRequest { conversations_max: 3, ..chats("u0", 1) }), Ok(3));
     let few = pb::NewsRequest { conversations_max: 2, ..chats("u0", 1) };
     assert_eq!(refusal(few.clone()), Err(pb::Code::TooLarge));
-    assert_eq!(refusal(pb::NewsRequest { known: "g0:2:3|g1:2:3|g2:2:3".into(), ..few }), Ok(0), "nothing new is the answer for any number");
+    assert_eq!(refusal(pb::NewsRequest { known: "g0:2:3|g1:2:3|g2:2:3".into(), ..few }), Ok(0), "the limit applies only with news");
     assert_eq!(refusal(unless.clone()), Ok(3));
     node.propose("u0", C::Put(pb::PutRow { key: Some(row), value: vec![1] }));
     let refused = news(&node.machines.db, &lasts, &unless, u32::MAX).map_err(|refusal| refusal.code);

@@ -1,4 +1,4 @@
-//! A node in this process: requests over a real socket.
+//! Runs a node in the test process, and tests its basic requests over a real socket.
 
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
@@ -84,7 +84,7 @@ impl Node {
         end(self.silence().await).await;
     }
 
-    /// Ends the server; the node ends with what this returns.
+    /// Stops the gRPC server. Pass the returned engine to [`end`] to close the node.
     async fn silence(self) -> Engine {
         self.engine.stop_streams().await;
         self.stop.cancel();
@@ -116,7 +116,8 @@ async fn appends_are_idempotent_and_can_be_read() {
     assert_eq!((again[0].message_seqs.as_slice(), again[0].duplicates.as_slice()), (&[1_u64, 2][..], &[true, true][..]));
     assert_eq!(again[1].duplicates, [true]);
 
-    // Another id under the same client number is the same message; another payload is another one; also within one batch.
+    // A message with the same sender, client number and payload is a duplicate, even with another id or within one batch. With another
+    // payload it is a new message.
     let mixed = [
         Text::new(21, "ann", "n1", b"a"),
         Text::new(22, "ann", "n1", b"other"),
@@ -127,7 +128,7 @@ async fn appends_are_idempotent_and_can_be_read() {
     assert_eq!(mixed[0].message_ids, [11, 22, 23, 23]);
     assert_eq!(mixed[0].message_seqs, [1, 3, 4, 4]);
     assert_eq!(mixed[0].duplicates, [true, false, false, true]);
-    // A replay of both: the older one of a number is found as well as the newest.
+    // Repeat both messages with this client number. The older one must be recognised too.
     let replayed = [Text::new(11, "ann", "n1", b"a"), Text::new(22, "ann", "n1", b"other")];
     let replayed = client.append(append(&[("g1", replayed.to_vec())])).await.unwrap();
     assert_eq!((replayed[0].message_ids.as_slice(), replayed[0].message_seqs.as_slice()), (&[11_i64, 22][..], &[1_u64, 3][..]));
@@ -181,7 +182,7 @@ async fn what_waits_when_a_node_ends_is_stored() {
         opened.unwrap();
     }
     let engine = node.silence().await;
-    // Each group hears of its messages and of the end at the same moment.
+    // Each group gets its messages and the order to stop at the same moment.
     let stored = names.iter().zip(&channels).map(|(name, channel)| {
         let mut command = begin_append(SENDERS_VERSION, 1_000, 0);
         command.put_slice(&frames(&[(name, vec![Text::new(1, "ann", "no", b"x")])]));
@@ -231,7 +232,7 @@ async fn nothing_of_an_older_owner_lands_behind_a_takeover() {
     let slow = Config { write_delay: Duration::from_millis(20), ..config(folder.path(), 1) };
     let node = Node::open_with(folder.path(), &slow).await.unwrap();
     let (mut old, mut new) = (Client::connect(&node.socket).await, Client::connect(&node.socket).await);
-    // Each append closes an entry, so most of them wait in the queue of the group.
+    // Each append fills a whole log entry, so most appends wait in the queue of the group.
     let messages = |n: i64| (0..256).map(|m| Text::new(1 + n * 256 + m, "u", "", &[7; 200])).collect::<Vec<_>>();
     let first = append(&[("g", messages(0))]);
     old.append(pb::AppendRequest { owner: Some(owner(1)), ..first }).await.unwrap();
@@ -284,8 +285,8 @@ async fn a_takeover_leaves_groups_without_data_closed_and_fences_them() {
     let bucket = u32::from(wk_types::Bucket::of("g").index());
     let loaded = client.cursors().await;
     let first = pb::Cursor { index: index - 1, ..cursor(bucket) };
-    assert_eq!(loaded.cursors, [first], "the first message brings the cursor");
-    // The same takeover once the group has data goes through its log.
+    assert_eq!(loaded.cursors, [first], "the first message creates the cursor");
+    // Now that the group has data, the same takeover is written to its log.
     match client.call(Op::SaveCursors(takeover)).await.unwrap() {
         ReplyResult::SaveCursors(reply) => assert!(reply.applied[usize::try_from(bucket % 4).unwrap()] > index),
         other => unreachable!("not a takeover: {other:?}"),

@@ -1,4 +1,4 @@
-//! Nodes of a cluster that come back with less than they had.
+//! Tests nodes of a cluster that come back after losing data.
 
 use std::fs;
 
@@ -62,7 +62,7 @@ async fn a_node_with_more_than_the_others_have_left_takes_their_copies() {
         release::copy(&old.path().join(folder), &folders[1].path().join(folder));
     }
 
-    // No node that knows what they lack is there.
+    // The first node stays down. It is the only one that has the entries which the other two lack.
     let (second, third) = tokio::join!(open(1), open(2));
     until("another node that serves", async || nodes(&second).await.home != 1001).await;
     let home = if nodes(&second).await.home == 1002 { &second } else { &third };
@@ -71,7 +71,7 @@ async fn a_node_with_more_than_the_others_have_left_takes_their_copies() {
     let mut first = open(0).await;
     let differs = |node: &Node| node.engine().dispatch().shards.groups().any_differs();
     until("the difference is found", async || differs(&first)).await;
-    // As the process does it, until no group differs.
+    // Do what the daemon does: give up the groups that differ and restart, until no group differs.
     while differs(&first) {
         first.engine().dispatch().shards.groups().give_up(77).await.unwrap();
         first.close().await;

@@ -1,4 +1,4 @@
-//! Consensus between three engines over real sockets, and how nodes meet.
+//! Tests consensus between three nodes over real sockets, and how nodes find and accept each other.
 #![expect(clippy::unwrap_used, reason = "helpers of tests: a failure here is a failure of the test")]
 
 use std::net::SocketAddr;
@@ -27,7 +27,7 @@ const DEADLINE: Duration = Duration::from_secs(180);
 const ALL: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 fn options() -> RaftOptions {
-    // Longer than a busy machine stands still, so that no leader is lost by chance.
+    // The timeouts are longer than the pauses of a busy machine, so that the leader does not change by accident.
     let (election_min, election_max) = (Duration::from_millis(1_500), Duration::from_secs(3));
     RaftOptions {
         heartbeat: Duration::from_millis(100),
@@ -66,7 +66,7 @@ struct Engine {
 
 impl Engine {
     async fn open(folder: &Path, id: NodeId, listen: SocketAddr) -> Self {
-        // An answer of the life before, to a node that asked it last, may still hold its files.
+        // The previous instance of this node may still be answering a request, and so keep the database open.
         until("free files", || DataDb::open(&folder.join("data"), &Options::new(8 << 20)).is_ok()).await;
         let links = Links::open(settings(id, listen), "c").unwrap();
         let node = Node::open(folder, id.0, links.network(), &options());
@@ -75,7 +75,7 @@ impl Engine {
         Self { node, links, group }
     }
 
-    /// Where it listens.
+    /// Id and address of this node, for the other nodes.
     fn neighbour(&self) -> Neighbour {
         Neighbour { node: self.node.groups.node(), address: self.links.address().to_string() }
     }
@@ -111,7 +111,7 @@ async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// The first engine that takes a command, and how long that took.
+/// Proposes a command until an engine accepts it. Returns the index of that engine, and how long it took.
 async fn propose(engines: &[Engine], command: &'static [u8]) -> (usize, Duration) {
     let began = Instant::now();
     loop {
@@ -147,7 +147,7 @@ fn leaders_are_handed_over_lost_and_come_back_over_sockets() {
         let (_, took) = propose(&engines, b"three").await;
         eprintln!("next leader after {took:?}");
 
-        // It comes back on its port, and the others after it, one by one.
+        // The dead node comes back on the same port. Then the other two restart, one after the other.
         engines.insert(target, Engine::open(folders[target].path(), ALL[target], listen).await);
         meet(&engines);
         until("catch-up", || told(&engines[target].node.data, ID) == ["one", "two", "three"]).await;
@@ -166,7 +166,7 @@ fn leaders_are_handed_over_lost_and_come_back_over_sockets() {
     });
 }
 
-/// The follower is cut off until the log has gone on without it, and gets a copy while further entries arrive and are applied.
+/// The follower is cut off until the entries that it needs are purged. It then gets a snapshot while new entries are applied.
 #[test]
 fn copies_arrive_while_entries_are_applied() {
     block_on(async {
@@ -212,7 +212,7 @@ fn copies_arrive_while_entries_are_applied() {
     });
 }
 
-/// Commands of a megabyte: the copy does not fit one batch, and takes as long as it takes at its rate.
+/// Each command has 1 MiB, so the snapshot does not fit into one batch, and the rate limit makes its transfer slow.
 #[test]
 fn a_large_group_travels_again_when_its_node_dies_and_holds_nothing_up() {
     block_on(async {
@@ -223,7 +223,7 @@ fn a_large_group_travels_again_when_its_node_dies_and_holds_nothing_up() {
             first.propose(vec![number; 1 << 20].into()).await.unwrap();
         }
         engines[0].node.flush().await;
-        assert!(first.status().purged.is_some(), "the log alone would do");
+        assert!(first.status().purged.is_some(), "a new node must need a snapshot");
         first.add_learner(ALL[1]).await.unwrap();
         let arrives = |engine: &Engine| engine.node.data.stats().files_bytes < engine.node.data.arrived_bytes();
         until("a part of the copy", || arrives(&engines[1])).await;
@@ -232,7 +232,7 @@ fn a_large_group_travels_again_when_its_node_dies_and_holds_nothing_up() {
         dead.close().await;
         first.propose(Bytes::from_static(b"meanwhile")).await.unwrap();
         engines.insert(1, Engine::open(folders[1].path(), ALL[1], listen).await);
-        assert!(!arrives(&engines[1]), "what is not whole is gone");
+        assert!(!arrives(&engines[1]), "the incomplete snapshot is removed");
         meet(&engines);
         until("another part of a copy", || arrives(&engines[1])).await;
 
@@ -256,7 +256,7 @@ fn a_large_group_travels_again_when_its_node_dies_and_holds_nothing_up() {
 #[tokio::test]
 async fn nodes_that_do_not_fit_are_told_why() {
     let here = Links::open(settings(NodeId(1), any_port()), "c").unwrap();
-    // A port of ours on which nothing listens.
+    // Reserve a port on which nothing listens.
     let silent = tokio::net::TcpSocket::new_v4().unwrap();
     silent.bind(any_port()).unwrap();
     here.meet(vec![Neighbour { node: NodeId(2), address: silent.local_addr().unwrap().to_string() }]);
@@ -285,7 +285,8 @@ async fn nodes_that_do_not_fit_are_told_why() {
     until("a node that is not there yet", || links.seen(NodeId(4)).unreached.contains("node 4 is only joining")).await;
 }
 
-/// Addresses on which nothing listens, as those of machines that have moved. The kernel gives them to no other process while their sockets live.
+/// Addresses on which nothing listens, like the old addresses of machines that have moved. The sockets stay bound, so that no other process
+/// gets these ports.
 struct Left(Vec<tokio::net::TcpSocket>);
 
 impl Left {
@@ -298,7 +299,7 @@ impl Left {
     }
 }
 
-/// Each of them says to each other one how it is, and hears that it is heard.
+/// Waits until all nodes exchange their states in both directions.
 async fn all_meet(all: &[&Links]) {
     let meets = |us: &Links, other: &Links| {
         let seen = us.seen(other.node());
@@ -318,7 +319,7 @@ async fn nodes_that_have_moved_are_found() {
     let at = |links: &Links| Neighbour { node: links.node(), address: links.address().to_string() };
     let mut gone = |id| Neighbour { node: NodeId(id), address: left.address() };
 
-    // Two of them at once: only the third one is where it was.
+    // Nodes 1 and 2 have moved at the same time. Only node 3 still has its old address.
     let [one, two, three] = ALL.map(open);
     one.meet(vec![gone(2), at(&three)]);
     two.meet(vec![gone(1), at(&three)]);
@@ -327,7 +328,7 @@ async fn nodes_that_have_moved_are_found() {
     let address = two.address().to_string();
     assert_eq!((one.address_of(NodeId(2)), one.seen(NodeId(2)).said.unwrap().address), (Some(address.clone()), address));
 
-    // Later the third one: the list of members has no address any more at which somebody listens.
+    // Later node 3 moves too. Now all addresses in the list of members are outdated.
     let kept = || std::fs::read_to_string(folder.path().join("3")).is_ok_and(|text| text.lines().count() == 2);
     until("addresses for the next life", kept).await;
     drop(three);
@@ -389,7 +390,7 @@ async fn of_two_machines_with_one_number_the_one_at_its_address_is_the_node() {
     until("a refusal", || refused(&clone)).await;
     assert_eq!(life(), first, "nothing of the clone was heard");
 
-    // The node is off, and its clone is let in until that is off, too. Then the node is back.
+    // While the node is down, its clone is accepted. When the clone stops too, the node is accepted again.
     drop(node);
     until("a word of the clone", || life() != first).await;
     let clones = life();

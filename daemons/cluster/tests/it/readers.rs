@@ -1,4 +1,4 @@
-//! Who has read a message: compared with a plain model, and asked over a real socket.
+//! Tests the counts of who has read a message, against a simple model and over a real socket.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -27,14 +27,14 @@ use wk_types::ChannelType;
 use crate::client::{Client, Text, append, frames, group};
 use crate::node::{Node, config};
 
-/// More users than the row of a channel has places for senders.
+/// Number of users. It is more than the number of senders that the row of a channel can hold.
 const USERS: u8 = 8;
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
     Join,
     Leave,
-    /// Put on the deny list: the conversation goes, the membership stays.
+    /// Put on the deny list: the conversation is removed, but the user stays a member.
     Deny,
     /// Taken off the deny list: nothing counts as read.
     Allow,
@@ -109,7 +109,7 @@ impl Model {
         }
     }
 
-    /// Sequence, readers and others of each message.
+    /// For each message: its sequence, and the numbers of members who have and have not read it.
     fn counted(&self, without: u8) -> Vec<(u32, u32, u32)> {
         let count = |users: usize| u32::try_from(users).expect("few users");
         let one = |(seq, written): (u32, &Option<i64>)| {
@@ -151,7 +151,7 @@ impl Machines {
         assert!(is_message || answers == [answer_done(&[])], "refused: {answers:?}");
     }
 
-    /// Changes what the node changes for this step. `model`: the state before it.
+    /// Applies the commands that a node would use for this step. `model`: the state before the step.
     fn take(&mut self, model: &Model, user: u8, step: Step) {
         let (uid, last) = (format!("u{user}"), model.last());
         let list = || pb::ListChange {
@@ -251,7 +251,8 @@ async fn a_pair_and_a_group_are_counted_over_the_socket() {
         pb::Command { routing_id: uid.into(), change: Some(C::Conversation(change)) }
     };
     let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(group("g")) };
-    // More members than are read together. Each tenth has a conversation, and half of these have read the first message.
+    // The group has more members than one batch reads. Every tenth member has a conversation, and half of these have read the first
+    // message.
     let members: Vec<String> = (0..10_500).map(|n| format!("u{n}")).collect();
     let add = |members: &[String]| {
         let change = C::Add(pb::ListChange { list: Some(list.clone()), members: members.to_vec() });

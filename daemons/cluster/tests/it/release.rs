@@ -1,4 +1,5 @@
-//! Data folders of earlier releases open without loss, and get new features later. That of the first release was cut off in the middle of its work.
+//! Tests data folders of earlier releases. They must open with all their data, and get new features only after the waiting time. The first
+//! release left its folder when it was killed.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use wk_types::features;
 use crate::client::{Client, PATIENCE, Text, append, group};
 use crate::node::{Node, config};
 
-/// Messages in the folder; the second half is in the log alone.
+/// Number of messages in the folder. The second half is only in the raft log.
 const MESSAGES: i64 = 60;
 
 /// Message `n`, and its channel.
@@ -70,7 +71,7 @@ async fn a_folder_of_the_first_release_opens_whole_and_can_go_back_for_a_while()
     let bucket = u32::from(wk_types::Bucket::of("g1").index());
     assert!(client.cursors().await.cursors.iter().any(|cursor| (cursor.bucket, cursor.index) == (bucket, 7)));
 
-    // Nothing is written that the release could not read.
+    // Requests are refused if they would write data that the first release cannot read.
     let channel = Some(group("g1"));
     let change = pb::ConversationChange {
         uid: "u1".into(),

@@ -1,4 +1,4 @@
-//! Nodes that come and go while messages flow: each new one gets all data, however large they are.
+//! Tests adding and replacing nodes under load. Each new node must get all data, even if there is a lot.
 #![expect(clippy::unwrap_used, reason = "helpers of tests: a failure here is a failure of the test")]
 
 use std::path::PathBuf;
@@ -16,11 +16,11 @@ use crate::client::{Client, PATIENCE, Text, append};
 use crate::node::Node;
 use crate::several::{equal, joins, nodes, port, serves, three_votes, until};
 
-/// Bytes of one message that fills the node, and how many there are.
+/// Size (in bytes) and number of the messages that fill the node.
 const LARGE: usize = 100_000;
 const LARGE_COUNT: i64 = 300;
 
-/// Text that cannot be packed.
+/// Random bytes that cannot be compressed.
 fn noise(seed: i64) -> Vec<u8> {
     let mut state = seed.unsigned_abs().wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut next = || {
@@ -32,7 +32,7 @@ fn noise(seed: i64) -> Vec<u8> {
     (0..LARGE / 8).flat_map(|_| next()).collect()
 }
 
-/// Stores a message, however often it has to be asked for: another node may lead for a moment.
+/// Stores a message, and returns how long that took. Retries, because another node may lead for a moment.
 async fn store(client: &mut Client, id: i64, payload: &[u8]) -> Duration {
     let began = Instant::now();
     loop {
@@ -45,7 +45,7 @@ async fn store(client: &mut Client, id: i64, payload: &[u8]) -> Duration {
     }
 }
 
-/// Messages that flow until they are stopped: their number, and the longest time that one took.
+/// Sends messages until `stop`. The task returns their number, and the longest time that one of them took.
 fn flow(socket: PathBuf, stop: CancellationToken) -> JoinHandle<(i64, Duration)> {
     tokio::spawn(async move {
         let mut client = Client::connect(&socket).await;

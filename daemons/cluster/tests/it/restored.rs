@@ -1,4 +1,4 @@
-//! Backup and restore: what was acknowledged comes back, and nothing is given out twice.
+//! Tests backup and restore. Acknowledged messages must be restored, and no id or sequence may be used twice.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -32,12 +32,12 @@ fn channel(n: usize) -> String {
     format!("g{n}")
 }
 
-/// So few flushes that no files are rewritten.
+/// Configuration that flushes so rarely that no compaction rewrites files.
 fn seldom(folder: &Path) -> Config {
     Config { flush_every: Duration::from_secs(3600), ..config(folder, 2) }
 }
 
-/// The whole file.
+/// Makes a backup, and returns the whole file.
 pub(crate) async fn backup(socket: &Path, request: pb::BackupRequest) -> Result<Vec<u8>, Status> {
     let mut parts = AdminClient::new(wk_rpc::dial(socket).await.expect("a node")).backup(request).await?.into_inner();
     let (mut file, mut total) = (Vec::new(), 0);
@@ -63,7 +63,7 @@ fn note(manifest: &Manifest) -> Note {
     Note { moment_ms: manifest.moment_ms, ids_ms: manifest.ids_ms, cluster: manifest.cluster.clone(), ..Note::default() }
 }
 
-/// All that clients ever got.
+/// All ids and sequences that clients have ever received.
 #[derive(Default)]
 struct Known {
     ids: BTreeSet<i64>,
@@ -85,7 +85,7 @@ impl Known {
     }
 }
 
-/// What every channel has.
+/// Reads all messages of all channels.
 async fn read_all(client: &mut Client) -> Vec<pb::ReadReply> {
     let mut all = Vec::new();
     for n in 0..CHANNELS {
@@ -102,13 +102,13 @@ async fn what_was_acknowledged_comes_back_and_nothing_is_given_out_twice() {
     let (mut client, mut known) = (Client::connect(&node.socket).await, Known::default());
     known.send(&mut client, 100).await;
     let before = read_all(&mut client).await;
-    // Messages come in meanwhile: some of them are in it.
+    // Messages arrive during the backup, so some of them are included.
     let (file, ()) = tokio::join!(backup(&node.socket, pb::BackupRequest::default()), known.send(&mut client, 200));
     known.send(&mut client, 50).await;
     node.close().await;
     let file = file.unwrap();
 
-    // The same file twice, an hour later each time.
+    // Restore the same file twice: as if one hour later, and as if two hours later.
     for hours in 1..=2 {
         let folder = tempfile::tempdir().unwrap();
         let (manifest, config) = (unpack(&file, folder.path()), config(folder.path(), 4));
@@ -126,7 +126,7 @@ async fn what_was_acknowledged_comes_back_and_nothing_is_given_out_twice() {
         assert!(new.first().is_some_and(|entry| entry.delivered) && new.last().is_some_and(|entry| !entry.delivered));
         let now = read_all(&mut client).await;
         assert!(now.iter().zip(&restored).all(|(now, then)| now.last_seq > then.last_seq + 10_000));
-        // Pages are full on both sides of the gap, and over it.
+        // Pages must be full after the gap in the sequences, and across it.
         let page = |first, limit, newest| pb::ReadRequest { channel: Some(group("g0")), first, last: 0, limit, newest };
         for page in
             [page(1, 5, true), page(1, 20, true), page(restored[0].last_seq - 4, 10, false), page(restored[0].last_seq + 1, 10, false)]
@@ -139,7 +139,7 @@ async fn what_was_acknowledged_comes_back_and_nothing_is_given_out_twice() {
     }
 }
 
-/// Copies the whole folder before each write: what a kill at this moment leaves.
+/// Copies the whole folder before each write. Each copy is what a kill at that moment would leave.
 #[derive(Debug)]
 struct Kills {
     folder: PathBuf,
@@ -207,7 +207,7 @@ async fn a_clock_that_is_behind_and_a_log_of_other_data_are_refused() {
         let log = refused().await;
         assert!(log.contains("storage.raftDir") && log.contains(&config.raft_folder.display().to_string()), "{log}");
     }
-    assert!(RaftDb::exists(&config.raft_folder), "it is as it was");
+    assert!(RaftDb::exists(&config.raft_folder), "the other log must stay");
     std::fs::remove_dir_all(&config.raft_folder).unwrap();
     Node::open_with(folder.path(), &config).await.unwrap().close().await;
 }
@@ -218,7 +218,7 @@ async fn no_empty_node_is_made_beside_restored_data() {
     let node = Node::open_with(old.path(), &config(old.path(), 1)).await.unwrap();
     let file = backup(&node.socket, pb::BackupRequest::default()).await.unwrap();
     node.close().await;
-    // As `wkctl restore --data DIR`, then a start with `rootDir: DIR`.
+    // Simulate `wkctl restore --data DIR`, followed by a start with `rootDir: DIR`.
     let root = tempfile::tempdir().unwrap();
     unpack(&file, root.path());
     let data = root.path().join("data");
@@ -276,7 +276,7 @@ async fn only_backends_that_were_behind_get_what_was_there_before() {
     for (minutes, waits) in [(0, false), (10, true)] {
         let folder = tempfile::tempdir().unwrap();
         let (manifest, config) = (unpack(&file, folder.path()), config(folder.path(), 1));
-        // As if the backup had been made so much later.
+        // Pretend that the backup was made this many minutes later.
         let moment_ms = manifest.moment_ms + minutes * 60_000;
         Note { moment_ms, ..note(&manifest) }.write(folder.path()).unwrap();
         first_start(&config, &Options::default(), unix_ms() + HOUR_MS).unwrap();
@@ -317,7 +317,7 @@ async fn each_day_of_a_week_comes_back_from_its_increment_and_the_full_backup() 
     for day in 1..=6 {
         known.send(&mut client, 10 * day).await;
         if day == 4 {
-            // From now on the full backup has little of what is there.
+            // The compaction rewrites the files, so later increments can reuse few files of the full backup.
             Cf::ALL.into_iter().for_each(|cf| node.engine().db().compact(cf, &[], &[u8::MAX; 32]));
         }
         let there = read_all(&mut client).await;
@@ -353,7 +353,7 @@ async fn one_backup_at_a_time_and_nothing_is_left_of_one_that_ends() {
     let config: Config = config(folder.path(), 1);
     let node = Node::open_with(folder.path(), &config).await.unwrap();
     let place = config.folder.join("backup");
-    // The second part of it would come in years.
+    // At this speed, the backup does not finish during the test.
     let slow = pb::BackupRequest { bytes_per_s: 1, ..Default::default() };
     std::fs::create_dir(folder.path().join("plugin-host")).unwrap();
     std::fs::write(folder.path().join("plugin-host/large"), vec![7; 1 << 20]).unwrap();
@@ -367,7 +367,7 @@ async fn one_backup_at_a_time_and_nothing_is_left_of_one_that_ends() {
         assert!(began.elapsed() < PATIENCE, "the caller of the first one is gone");
         tokio::task::yield_now().await;
     }
-    // A stop does not wait for one.
+    // A stop does not wait for a running backup.
     let mut parts = admin.backup(slow).await.unwrap().into_inner();
     assert!(parts.message().await.unwrap().is_some());
     tokio::time::timeout(PATIENCE, node.close()).await.unwrap();

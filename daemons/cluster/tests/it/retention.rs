@@ -1,4 +1,4 @@
-//! Messages that go, by request and by limits, over a real socket.
+//! Tests the removal of messages, on request and by retention limits.
 #![expect(clippy::unwrap_used, reason = "helpers of tests: a failure here is a failure of the test")]
 
 use std::time::Duration;
@@ -19,7 +19,7 @@ fn text(n: i64) -> Text {
     Text::new(n, &format!("u{}", n % 3), &if n % 4 == 0 { String::new() } else { format!("no{n}") }, format!("message {n}").as_bytes())
 }
 
-/// Appends messages of these numbers to a channel, each in a request of its own.
+/// Appends the messages with these numbers to a channel, one request for each. Returns their ids and sequences.
 async fn write(client: &mut Client, channel: &str, numbers: impl IntoIterator<Item = i64>) -> Vec<(i64, u64)> {
     let mut places = Vec::new();
     for n in numbers {
@@ -66,7 +66,7 @@ async fn a_deleted_message_is_gone_and_its_repetition_is_not_stored() {
     assert_eq!(removed(&mut client, Op::Delete(request.clone())).await, Ok(4));
     assert_eq!(removed(&mut client, Op::Delete(request)).await, Ok(0), "they are gone");
     assert_eq!(seqs(&mut client, "g").await, [1, 2, 6, 7, 8, 9]);
-    // With and without a client number.
+    // Deleted messages are still recognised as duplicates, with or without a client number.
     assert_eq!(write(&mut client, "g", [3, 4, 10, 11]).await, [(3, 3), (4, 4), (10, 10), (11, 11)]);
     let stored = |payload: Option<&[u8]>, message_id| {
         let from_uid = "u0".into();
@@ -77,7 +77,7 @@ async fn a_deleted_message_is_gone_and_its_repetition_is_not_stored() {
     for (payload, id, found) in [(Some(&b"message 3"[..]), 77, 3), (None, 3, 3), (None, 77, 0)] {
         assert_eq!(client.lookup(stored(payload, id)).await.message_id, found);
     }
-    // Counted above the floor alone, and not below the newest own message.
+    // `gone` counts only deletions above the floor, and above the user's newest own message.
     assert_eq!(head(&mut client, "g", "", 0).await.gone, 4);
     assert_eq!(head(&mut client, "g", "", 4).await.gone, 2);
     assert_eq!(head(&mut client, "g", "u0", 0).await, pb::Head { own: 9, gone: 1, ..head(&mut client, "g", "", 0).await });
@@ -102,11 +102,11 @@ async fn a_cleared_channel_goes_on_at_its_sequence() {
     assert_eq!(removed(&mut client, clear("g", Some(Before::Second(1000)))).await, Ok(0), "nothing is so old");
     assert_eq!(seqs(&mut client, "g").await, (80..=100).collect::<Vec<_>>());
     assert_eq!(head(&mut client, "g", "", 0).await.first, 80);
-    // A trimmed message that comes once more is a new one.
+    // If a trimmed message is repeated, it is stored as a new one.
     assert_eq!(write(&mut client, "g", [5, 8, 81]).await, [(5, 101), (8, 102), (81, 81)]);
     node.close().await;
 
-    // On a full disk nothing is stored, and room can be made.
+    // On a full disk, appends are refused, but messages can still be removed.
     let node = Node::open_with(folder.path(), &Config { disk_reserve_bytes: u64::MAX / 4, ..settings }).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let refused = async {
@@ -131,7 +131,7 @@ async fn what_was_gone_already_is_not_counted() {
     let node = Node::open_with(folder.path(), &config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     write(&mut client, "g", 1..=10).await;
-    // One of them is named in two ways, and one twice.
+    // Message 1 is named by sequence and by id, and message 2 twice by sequence.
     let two = pb::FindRequest { channel: Some(group("g")), seqs: vec![1, 2, 2], message_ids: vec![1], ..Default::default() };
     assert_eq!(removed(&mut client, Op::Delete(two)).await, Ok(2));
     assert_eq!(removed(&mut client, clear("g", Some(Before::Seq(5)))).await, Ok(2), "3 and 4");
@@ -152,7 +152,7 @@ async fn commands_go_without_the_streams_of_their_chat() {
     let events = pb::Events { revision: 1, writer: 1, ..Default::default() };
     let save = pb::EventsChange { of: Some(of.clone()), events: Some(events), pieces: Vec::new() };
     let save = pb::Command { routing_id: "g".into(), change: Some(pb::command::Change::Events(save)) };
-    // Its message was sent long ago, by what its id says.
+    // The time in id 1 makes the stream message look very old.
     let stream = pb::StreamRow { channel: Some(group("g")), from_uid: "u1".into(), message_id: 1 };
     for command in [stream.put("no1"), save] {
         client.call(Op::Propose(pb::ProposeRequest { commands: vec![command] })).await.unwrap();
@@ -172,7 +172,7 @@ async fn commands_go_without_the_streams_of_their_chat() {
     node.close().await;
 }
 
-/// Cursors of all groups but one stand at the end of the journal.
+/// Moves the cursors of all groups except `held` to the end of the journal.
 async fn read_journal(client: &mut Client, held: u16) {
     let cursors = client.cursors().await;
     let at_end = |cursor: pb::Cursor| pb::Cursor { index: u64::MAX, ..cursor };
@@ -195,11 +195,11 @@ async fn limits_remove_the_oldest_messages_that_every_consumer_has_read() {
     let change = pb::command::Change::Put(pb::PutRow { key: Some(key), value: prost::Message::encode_to_vec(&own) });
     let commands = vec![pb::Command { routing_id: "own".into(), change: Some(change) }];
     client.call(Op::Propose(pb::ProposeRequest { commands })).await.unwrap();
-    // The journal of another group was never read.
+    // The channel `held` is in another raft group, whose journal is never read. So its messages must be kept.
     let shard = |id: &str| wk_types::Bucket::of(id).index() % 4;
     let held = (0..).map(|n| format!("held{n}")).find(|id| !["many", "own", "few"].iter().any(|known| shard(known) == shard(id))).unwrap();
     write(&mut client, &held, 1..=50).await;
-    // The second time a walk has come by the other group too.
+    // Wait for two trims. By the second one, the retention check has certainly visited the group of `held` too.
     for last in [50, 60] {
         read_journal(&mut client, shard(&held)).await;
         let trimmed = async {
@@ -232,14 +232,15 @@ async fn a_channel_that_keeps_everything_is_no_part_of_the_total() {
     for channel in ["kept", &before, &behind] {
         write(&mut client, channel, 1..=20).await;
     }
-    // A start finds all of it in files.
+    // Restart, so that all messages are in files, where their size is measured.
     node.close().await;
     let types = [(2, Limits { age_s: Some(86_400), ..Limits::default() })].into();
     let retention = Settings { total_bytes: 1, types, hour: Duration::from_millis(600), ..Settings::default() };
     let node = Node::open_with(folder.path(), &Config { retention, ..config(folder.path(), 1) }).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     read_journal(&mut client, u16::MAX).await;
-    // A walk goes by the buckets in their order: when both of these are empty, it has come by the channel between them.
+    // The retention check visits the buckets in order. When both of these channels are empty, it has also checked "kept", which is between
+    // them.
     let gone = async {
         while !seqs(&mut client, &before).await.is_empty() || !seqs(&mut client, &behind).await.is_empty() {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -284,7 +285,8 @@ async fn a_temporary_channel_goes_with_all_its_rows_and_its_sequences_do_not_com
     assert_eq!((owe.how(), owe.uids), (pb::How::Leave, vec!["ann".to_owned(), "ben".to_owned()]));
     drop(client);
     node.close().await;
-    // The same messages are new ones, and no user has acknowledged them. They stay, however long this takes.
+    // Repeated messages are now stored as new ones, with sequences that no user has acknowledged. Restart with the default retention, so
+    // that they cannot expire during the test.
     let node = Node::open_with(folder.path(), &config(folder.path(), 1)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     assert_eq!((send(&mut client, 4).await, send(&mut client, 5).await, send(&mut client, 4).await), (6, 7, 6));

@@ -1,4 +1,4 @@
-//! Several nodes: one serves, the others keep a copy.
+//! Tests clusters of several nodes, in which one node serves and the others keep copies.
 #![expect(clippy::unwrap_used, reason = "helpers of tests: a failure here is a failure of the test")]
 
 use std::net::{Ipv4Addr, TcpListener};
@@ -37,7 +37,7 @@ const DEADLINE: Duration = Duration::from_secs(180);
 pub(crate) const GROUPS: u16 = 2;
 const TOKEN: &str = "sixteen letters.";
 
-/// A port for a node, also after its restart. The kernel gives none of these to connections that go out.
+/// Returns a free port that a node can also use after a restart. It is below the ephemeral range, so no outgoing connection takes it.
 pub(crate) fn port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let first = 20_000 + u16::try_from(std::process::id() % 100).unwrap() * 100;
@@ -49,7 +49,7 @@ fn at(id: u16, port: u16) -> PeerNode {
     PeerNode { id, addr: HostPort { host: "127.0.0.1".into(), port } }
 }
 
-/// A node that serves, or is to. Its groups have leaders that are not lost because the machine stands still for a moment.
+/// Configuration of the first node. The election timeouts are long, so that a short pause of the machine does not change the leaders.
 pub(crate) fn serves(folder: &Path, port: u16) -> Config {
     let config = crate::node::config(folder, GROUPS);
     let (election_min, election_max) = (Duration::from_millis(1_500), Duration::from_secs(3));
@@ -58,7 +58,7 @@ pub(crate) fn serves(folder: &Path, port: u16) -> Config {
     Config { raft, peers, ..config }
 }
 
-/// A node that joins through the first one.
+/// Configuration of a node that joins through the first one.
 pub(crate) fn joins(folder: &Path, id: u16, first: u16) -> Config {
     let config = serves(folder, port());
     Config { node: NodeId(id), peers: Peers { seeds: vec![at(1001, first)], ..config.peers.clone() }, ..config }
@@ -72,7 +72,7 @@ async fn write_to(socket: &Path, from: i64) {
     let mut client = Client::connect(socket).await;
     for id in from..from + 40 {
         let began = Instant::now();
-        // On a busy machine another node may lead for a moment. A message that comes again is known by its id.
+        // Retry, because on a busy machine another node may lead for a moment. A repeated message is recognised by its id.
         while let Some(error) =
             client.append(append(&[(&format!("h{}", id % 7), vec![Text::new(id, "ann", "", b"text")])])).await.unwrap().remove(0).error
         {
@@ -82,7 +82,7 @@ async fn write_to(socket: &Path, from: i64) {
     }
 }
 
-/// All rows but those about the node itself.
+/// All rows except those that describe the node itself.
 pub(crate) fn rows(db: &DataDb) -> Vec<Vec<(Bytes, Bytes)>> {
     let all = |cf| db.range(cf, [], [0xff; 64], Direction::Forward, usize::MAX).unwrap();
     [Cf::Chan, Cf::Msg, Cf::Idx, Cf::Jrnl, Cf::Meta].map(all).to_vec()
@@ -105,7 +105,7 @@ pub(crate) async fn equal(nodes: &[&Node]) {
     until("equal copies", async || nodes.iter().all(|node| rows(node.engine().db()) == rows(nodes[0].engine().db()))).await;
 }
 
-/// Of three nodes two decide, in every group.
+/// Waits until `first` leads every group, and each group has three voters.
 pub(crate) async fn three_votes(first: &Node) {
     until("three votes in each group", async || {
         let groups = first.engine().dispatch().shards.groups().list();
@@ -143,7 +143,7 @@ async fn a_folder_of_the_first_release_grows_to_three_nodes() {
     })
     .await;
 
-    // Several workers say that the line to a node is too thin.
+    // Several workers report that the network to a node is too slow. Its clients must be given up only once.
     let cluster = Instance { name: "cluster@0".into(), link_socket: first.socket.display().to_string(), ..Instance::default() };
     let table = Table::from(node::Table { epoch: 1, instances: vec![cluster], ..node::Table::default() });
     let table = TableWatch::from_channel(watch::channel(Arc::new(table)).1);
@@ -152,7 +152,7 @@ async fn a_folder_of_the_first_release_grows_to_three_nodes() {
     until("it hears that the others go on without its clients", async || losses(&third) == 1).await;
     assert_eq!([&first, &second].map(losses), [0, 0]);
 
-    // A copy is away for a while, and comes back with another address.
+    // The third node is down for a while, and comes back with another address.
     third.close().await;
     write(&first, 1_301).await;
     let listen = ListenAddr::local(port());
@@ -160,7 +160,7 @@ async fn a_folder_of_the_first_release_grows_to_three_nodes() {
     let third = Node::open_with(folders[2].path(), &third_config).await.unwrap();
     equal(&[&first, &second, &third]).await;
 
-    // The node that serves restarts. On a slow machine another one serves by then.
+    // The serving node restarts. On a slow machine, another node may have taken over by then.
     first.close().await;
     let first = Node::open_with(folders[0].path(), &young).await.unwrap();
     write(serving(&[&first, &second, &third]).await, 1_401).await;
@@ -170,7 +170,7 @@ async fn a_folder_of_the_first_release_grows_to_three_nodes() {
     }
 }
 
-/// The node that serves.
+/// Waits until one of the nodes serves, and returns it.
 pub(crate) async fn serving<'a>(nodes: &[&'a Node]) -> &'a Node {
     let began = Instant::now();
     loop {
@@ -184,7 +184,7 @@ pub(crate) async fn serving<'a>(nodes: &[&'a Node]) -> &'a Node {
     }
 }
 
-/// A node of three in a process of its own. The nodes of this thread go on meanwhile.
+/// Starts a node in a separate process, without blocking the nodes that run on this thread.
 async fn daemon(folder: &Path, text: &str) -> Daemon {
     let (folder, text) = (folder.to_owned(), text.to_owned());
     spawn_blocking(move || Daemon::start(&folder, &text)).await.unwrap()
@@ -213,14 +213,14 @@ async fn another_node_serves_when_the_one_that_did_is_gone_or_is_to_rest() {
     let refused = Client::connect(&copy.socket).await.append(append(&[("g", vec![Text::new(99, "ann", "", b"text")])])).await.unwrap();
     assert!(refused[0].error.is_some(), "a copy stores nothing");
 
-    // Its clock is ahead.
+    // Store messages with ids from a clock that is a day ahead.
     let ahead = first_id(unix_ms() + 86_400_000, NodeId(1001), 0);
     write_to(&first.socket, ahead).await;
     let knows = |node: &Node| !node.engine().dispatch().shards.newest().is_behind();
     until("copies that know the newest id", async || knows(&second) && knows(&third)).await;
 
     first.kill();
-    // It dies again at each start. That the others hear of each life does not make them wait.
+    // The first node dies again after each start. The others must take over, although they hear from each new process.
     let died = Instant::now();
     while nodes(&second).await.home == 1001 {
         assert!(died.elapsed() < DEADLINE, "the others wait for a node that never serves");
@@ -270,7 +270,7 @@ async fn another_node_serves_when_the_one_that_did_is_gone_or_is_to_rest() {
 #[tokio::test]
 async fn a_copy_dies_under_load_and_nothing_waits_for_it() {
     let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
-    // No election within the test: each pause would be that of the copy.
+    // The timeouts are too long for an election during the test. So any pause can only be caused by the dead follower.
     let steady = |config: Config| {
         let (election_min, election_max) = (Duration::from_secs(50), Duration::from_secs(60));
         Config { raft: RaftOptions { election_min, election_max, ..config.raft.clone() }, ..config }
@@ -315,7 +315,7 @@ async fn a_copy_dies_under_load_and_nothing_waits_for_it() {
     }
 }
 
-/// The files of the original: one list, no token.
+/// Uses a configuration like that of the original: the same list of nodes everywhere, and no token.
 #[tokio::test]
 async fn new_nodes_with_one_list_make_a_cluster() {
     let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
@@ -367,7 +367,7 @@ async fn a_node_that_cannot_join_is_told_what_to_do() {
         (Config { node: NodeId(1001), ..joins.clone() }, "cluster.seed names only node 1001, which is this one"),
         (Config { peers: Peers { server_addr, ..joins.peers.clone() }, ..joins.clone() }, "set cluster.serverAddr there"),
         (Config { peers: Peers { server_addr: taken, ..joins.peers.clone() }, ..joins.clone() }, "node 1001 answers there, not 1002"),
-        // From here on the first node knows where it is.
+        // In this last case the first node can reach the new one.
         (Config { slot_groups: 4, ..joins.clone() }, "cluster.slotGroupCount is 4 there and 2 in the cluster"),
     ] {
         let refused = Node::open_with(folders[1].path(), &config).await.err().expect(words);

@@ -1,4 +1,4 @@
-//! Starts and refusals of the real binary.
+//! Tests starts of the real binary, and the errors with which it refuses to start.
 
 use std::fs;
 use std::os::unix::net::UnixStream;
@@ -25,7 +25,7 @@ impl Daemon {
     pub(crate) fn start(folder: &Path, extra: &str) -> Self {
         let mut this = Self::spawn(folder, extra);
         let until = Instant::now() + crate::client::PATIENCE;
-        // The file is there a moment before the listener.
+        // Connect to check, because the socket file exists a moment before the daemon listens.
         while UnixStream::connect(&this.socket).is_err() && this.child.try_wait().expect("our child").is_none() {
             assert!(Instant::now() < until, "nothing listens at the socket");
             std::thread::yield_now();
@@ -39,7 +39,7 @@ impl Daemon {
         let file = runtime.path().join("wukongim.yaml");
         let root = folder.display();
         fs::write(&file, format!("rootDir: \"{root}\"\nstorage:\n  diskReserve: 1MB\n{extra}")).expect("a config file");
-        // A file, not a pipe: a pipe is not read while the daemon runs.
+        // Log to a file, because nobody would read a pipe while the daemon runs.
         let log = fs::File::create(runtime.path().join("log")).expect("a log file");
         let child = Command::new(env!("CARGO_BIN_EXE_wk-cluster"))
             .args(["--config".as_ref(), file.as_os_str(), "--runtime".as_ref(), runtime.path().as_os_str()])
@@ -61,17 +61,17 @@ impl Daemon {
         self.child.wait().expect("our child");
     }
 
-    /// SIGTERM; the exit code. What the daemon said goes to the test's output.
+    /// Sends SIGTERM, and returns the exit code. The log of the daemon is printed to the test's output.
     #[expect(clippy::print_stderr, reason = "shown with a failed test only")]
     pub(crate) async fn stop(self) -> i32 {
         kill(Pid::from_raw(i32::try_from(self.child.id()).expect("a pid")), Signal::SIGTERM).expect("our child");
-        // On a thread of its own: clients of this runtime have a good-bye to say.
+        // Wait on another thread, because clients on this runtime must keep running to close their connections.
         let (code, text) = tokio::task::spawn_blocking(|| self.end()).await.expect("no panic");
         eprintln!("{text}");
         code
     }
 
-    /// Waits for an end of its own: exit code and standard error.
+    /// Waits until the daemon exits by itself. Returns its exit code and standard error.
     pub(crate) fn end(mut self) -> (i32, String) {
         let code = self.child.wait().expect("our child").code().expect("an exit code");
         (code, fs::read_to_string(self.runtime.path().join("log")).expect("text"))

@@ -1,4 +1,4 @@
-//! Raft groups on several threads: whatever holds on one.
+//! Tests that raft groups behave the same on several threads as on one.
 
 use std::path::Path;
 use std::process::Command;
@@ -16,16 +16,16 @@ use wk_raft::RaftOptions;
 use crate::client::{Client, Text, append, group};
 use crate::node::{Node, config};
 
-/// The variable of `cluster.threads`: daemons that a test starts read it as well.
+/// Environment variable for `cluster.threads`. Daemons that a test starts read it too.
 const VARIABLE: &str = "WK_CLUSTER_THREADS";
 
 /// Threads for the groups of the tests in this process.
-#[expect(clippy::disallowed_methods, reason = "a test that runs the others again can hand them nothing else")]
+#[expect(clippy::disallowed_methods, reason = "the test that reruns the others can only pass them a variable")]
 pub(crate) fn asked() -> usize {
     std::env::var(VARIABLE).map_or(1, |count| count.parse().expect("a number"))
 }
 
-/// Tests in which the threads of a node meet: appends, reads, long polls, takeovers, restarts, imports, removals, a backup and its restore.
+/// Tests that involve several threads of a node: appends, reads, long polls, takeovers, restarts, imports, removals, backup and restore.
 const MEETINGS: [&str; 7] = [
     "node::",
     "clock::ids_go_on_above_those_of_the_messages_when_the_log_is_lost",
@@ -41,14 +41,14 @@ fn what_holds_on_one_thread_holds_on_three() {
     let again = Command::new(std::env::current_exe().unwrap()).args(MEETINGS).env(VARIABLE, "3").output().unwrap();
     let said = String::from_utf8_lossy(&again.stdout);
     assert!(again.status.success(), "{said}{}", String::from_utf8_lossy(&again.stderr));
-    // Each name has found its tests.
+    // Each name must match at least one test.
     assert!(MEETINGS.iter().all(|name| said.contains(&format!("test {name}"))), "{said}");
 }
 
 const CHANNELS: u8 = 24;
 
-/// Messages for some channels in one request: the channel, and for each message a client number and a payload. There are few of them, so many
-/// messages come again.
+/// One request: for each channel, the client number and payload of each message. There are few possible values, so many messages are
+/// duplicates.
 type Request = Vec<(u8, Vec<(u8, u8)>)>;
 
 fn history() -> impl Strategy<Value = Vec<Request>> {
@@ -56,12 +56,12 @@ fn history() -> impl Strategy<Value = Vec<Request>> {
     prop::collection::vec(prop::collection::vec((0..CHANNELS, messages), 1..6), 200..300)
 }
 
-/// What each channel of each request was answered: id, sequence and whether it was known, of each message.
+/// Answers by request, channel and message: id, sequence, and whether the message was a duplicate.
 type Answers = Vec<Vec<Vec<(i64, u64, bool)>>>;
-/// Id, sequence and payload of what each channel has.
+/// Id, sequence and payload of the messages in each channel.
 type Log = Vec<Vec<(i64, u64, Vec<u8>)>>;
 
-/// Sends all requests at once to a node with so many threads.
+/// Sends all requests at once to a node with this number of threads.
 async fn tell(folder: &Path, threads: usize, history: &[Request]) -> (Answers, Log) {
     let raft = RaftOptions { threads, ..RaftOptions::default() };
     let node = Node::open_with(folder, &Config { raft, ..config(folder, 8) }).await.expect("a node");

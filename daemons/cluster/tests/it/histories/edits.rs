@@ -1,5 +1,5 @@
-//! Random histories of messages that change. After each step the log and the list of edits are what a plain model says, wherever the log is cut, and
-//! whatever a crash, a compaction or a move to another node left.
+//! Tests edits with random sequences of events. The messages and the list of edits must agree with a simple model, for any batch sizes, and
+//! after crashes, compactions and moves to another node.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,20 +27,20 @@ const CHANNELS: usize = 2;
 enum Event {
     /// Channel, and whether the message has a client number.
     Send(usize, bool),
-    /// A message that was sent earlier comes once more.
+    /// Repeats an earlier message.
     Repeat(usize),
-    /// Channel, sequence, how far the expected version is behind, request.
+    /// Fields: channel, sequence, by how many edits the expected version is outdated, request id.
     Edit(usize, u64, u32, u8),
-    /// Channel and how many of the oldest sequences go.
+    /// Fields: channel, number of oldest sequences to remove.
     Trim(usize, u64),
     Delete(usize, u64),
-    /// The clock of the next leader differs by this. Unit: ms.
+    /// Shifts the clock, as a new leader might. Unit: ms.
     Clock(i64),
     Apply(Vec<usize>),
-    /// Index rows of what is gone may go now.
+    /// Compacts the index, which may drop the rows of removed messages.
     Compact,
     Crash,
-    /// Another node goes on.
+    /// Another node continues from a snapshot.
     Move,
 }
 
@@ -54,14 +54,14 @@ fn event() -> impl Strategy<Value = Event> {
         50 => (channel(), 1..12_u64).prop_map(|(c, seq)| Event::Delete(c, seq)),
         30 => (-50..50_i64).prop_map(Event::Clock),
         150 => prop::collection::vec(1..7_usize, 0..4).prop_map(Event::Apply),
-        // These wait for the disk.
+        // These events are rare, because they are slow.
         2 => Just(Event::Compact),
         2 => Just(Event::Crash),
         2 => Just(Event::Move),
     ]
 }
 
-/// A message as the model knows it. `sent`: what its sender would send again.
+/// A message in the model. `sent` is the original message, which its sender would repeat.
 #[derive(Debug, Clone)]
 struct Known {
     sent: Text,
@@ -82,9 +82,9 @@ struct History<'a> {
     run: u64,
     now_ms: i64,
     logs: [Log; CHANNELS],
-    /// What was sent, in its order: channel, message, where it was stored last.
+    /// All sent messages in order: channel, message, and the sequence under which it was last stored.
     sent: Vec<(usize, Text, u64)>,
-    /// Answers to come.
+    /// Expected answers, by log index.
     expected: Vec<(u64, EditResult)>,
 }
 
@@ -120,7 +120,7 @@ impl History<'_> {
             Event::Repeat(number) => {
                 let Some((channel, text, seq)) = self.sent.get(*number).cloned() else { return Ok(()) };
                 self.append(channel, &text);
-                // Of a trimmed message nothing is known. All others are recognized, edited or not.
+                // A trimmed message is stored again as a new one. All others are recognized as duplicates, even after an edit.
                 if seq < self.logs[channel].first {
                     self.sent[*number].2 = self.store(channel, &text);
                 }
@@ -212,7 +212,7 @@ impl History<'_> {
                 let request = pb::EditedRequest { channel: Some(group(&id)), after_ms, limit: 2 };
                 let page = edited(&self.world.db, &request).expect("edits");
                 listed.extend(Stored::read_all(&page.records).expect("records").iter().map(seen));
-                prop_assert!(page.last_ms > after_ms || !page.more, "a page must lead on");
+                prop_assert!(page.last_ms > after_ms || !page.more, "a page must make progress");
                 after_ms = page.last_ms;
                 if !page.more {
                     break;

@@ -1,5 +1,5 @@
-//! Random histories of channels whose old messages are imported while others write. Every answer is what a simple model says, also when the log
-//! is applied again after a crash, when a request comes twice, when another node goes on with a snapshot, and when a backup is restored.
+//! Tests imports with random sequences of events, while clients write to the same channels. Every answer must agree with a simple model.
+//! The events include crashes, repeated requests, moves to another node, and restores of a backup.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,27 +26,28 @@ use crate::client::{Text, frames, group};
 
 const USERS: usize = 3;
 const CHANNELS: usize = 2;
-/// Messages that a limit leaves.
+/// Number of messages that the retention limit keeps.
 const KEPT: usize = 3;
 
 #[derive(Debug, Clone)]
 enum Event {
     /// Channel and writer.
     Send(usize, usize),
-    /// A message that was sent or imported earlier comes once more.
+    /// Repeats a message that was sent or imported earlier.
     Repeat(usize),
-    /// Channel, the step to each old message with its writer, and whether the channel stays claimed.
+    /// Fields: channel, the old messages (each with its distance to the previous sequence, and its sender), whether the channel stays
+    /// claimed.
     Import(usize, Vec<(u32, usize)>, bool),
-    /// An earlier request comes once more.
+    /// Repeats an earlier import request.
     Again(usize),
-    /// Channel and how many of the oldest sequences go.
+    /// Fields: channel, number of oldest sequences to remove.
     Trim(usize, u32),
-    /// Channel and which of its messages goes.
+    /// Fields: channel, position of the message to delete.
     Delete(usize, usize),
     Apply(Vec<usize>),
     Move,
     Crash,
-    /// A backup is restored, which does not know these messages: channel and writer.
+    /// Makes a backup, sends these messages (channel and sender), and then restores the backup, which loses them.
     Lose(Vec<(usize, usize)>),
 }
 
@@ -62,17 +63,17 @@ fn event() -> impl Strategy<Value = Event> {
         60 => (channel.clone(), 0..60_u32).prop_map(|(c, seqs)| Event::Trim(c, seqs)),
         60 => (channel.clone(), 0..9_usize).prop_map(|(c, at)| Event::Delete(c, at)),
         150 => prop::collection::vec(1..5_usize, 0..4).prop_map(Event::Apply),
-        // These wait for the disk.
+        // These events are rare, because they are slow.
         1 => Just(Event::Move),
         2 => Just(Event::Crash),
         1 => lost.prop_map(Event::Lose),
     ]
 }
 
-/// A channel without storage.
+/// Model of a channel.
 #[derive(Debug, Clone, Default)]
 struct Log {
-    /// Id, writer and second of each, by sequence.
+    /// Id, sender and time (in seconds) of each message, by sequence.
     messages: BTreeMap<u32, (i64, usize, i64)>,
     /// First sequence that is kept.
     first: u32,
@@ -81,7 +82,7 @@ struct Log {
     /// Newest message of each user.
     own: [u32; USERS],
     claimed: bool,
-    /// Restores since the last message that was sent here.
+    /// Number of restores since the last message was sent to this channel.
     restores: u32,
 }
 
@@ -105,7 +106,7 @@ struct Sent {
     seq: u32,
 }
 
-/// What an import asked for; its messages by their numbers in [`History::sent`], with their old sequences.
+/// An import request. `old` has the original sequence of each message, and its index in [`History::sent`].
 #[derive(Debug, Clone)]
 struct Request {
     channel: usize,
@@ -126,7 +127,7 @@ struct History<'a> {
     logs: [Log; CHANNELS],
     sent: Vec<Sent>,
     requests: Vec<Request>,
-    /// Answers to come, by log index.
+    /// Expected answers, by log index.
     expected: Vec<(u64, Answer)>,
 }
 
@@ -139,17 +140,17 @@ impl History<'_> {
         format!("import{channel}-{}", self.run)
     }
 
-    /// A message that was never there.
+    /// Creates a new message.
     fn message(&self, channel: usize, user: usize) -> Sent {
         let number = self.sent.len();
         let id = i64::try_from(self.run).expect("small") * 1000 + i64::try_from(number).expect("small") + 1;
         let name = if number.is_multiple_of(3) { String::new() } else { format!("no{number}") };
-        // Times of old messages fall now and then.
+        // Times of old messages sometimes go backwards.
         let second = 1000 + 2 * (id % 1000) - id * id % 7;
         Sent { channel, user, text: Text::new(id, &self.uid(user), &name, b"x"), second, seq: 0 }
     }
 
-    /// Sends a message, of which `known` is the number if it was stored before.
+    /// Sends a message. If it was stored before, `known` is its index in [`History::sent`].
     fn append(&mut self, sent: Sent, known: Option<usize>) {
         let mut command = begin_append(SENDERS_VERSION, sent.second * 1000, 0);
         command.put_slice(&frames(&[(&self.id(sent.channel), vec![sent.text.clone()])]));
@@ -190,7 +191,7 @@ impl History<'_> {
             for (seq, number) in &request.old {
                 self.sent[*number].seq = *seq;
                 log.put(*seq, &self.sent[*number]);
-                // Clients of the other server may know more as well.
+                // Clients of the old server may also know newer messages, so the gap after a restore applies to imported channels too.
                 log.restores = restores;
             }
         } else if let Some((seq, number)) = request.old.last() {
@@ -333,7 +334,7 @@ fn old_messages_come_once_and_are_what_they_were() {
         };
         events.iter().chain([&Event::Apply(vec![7])]).try_for_each(|event| history.step(event))
     };
-    // Each opens databases of its own: it takes as long as ten others.
+    // Run fewer cases, because these histories open new databases, which makes them about ten times slower.
     let config = ProptestConfig::with_cases(ProptestConfig::default().cases / 8).clone_with_source_file(file!());
     if let Err(error) = TestRunner::new(config).run(&prop::collection::vec(event(), 1..60), run) {
         panic!("{error}");

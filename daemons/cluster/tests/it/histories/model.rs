@@ -1,4 +1,4 @@
-//! What conversations are, without storage: lists of messages, and loops over them.
+//! Simple in-memory model of conversations, with which the real state machines are compared.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ pub(super) struct Row {
     pub(super) commands: u32,
 }
 
-/// Conversations that a change of a list makes or ends.
+/// A conversation that must still be created or removed, because a member list has changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Debt {
     pub(super) channel: Channel,
@@ -39,7 +39,7 @@ pub(super) struct Model {
     pub(super) debts: Vec<Debt>,
     /// What each user was offered and has not acknowledged, oldest first.
     offers: BTreeMap<User, Vec<Vec<Position>>>,
-    /// Number of the last acknowledgement that named an offer.
+    /// Sequence in each user's last acknowledgement that matched an offer.
     acknowledged: BTreeMap<User, u32>,
 }
 
@@ -56,7 +56,7 @@ impl Model {
         last(self.commands.get(&channel))
     }
 
-    /// Messages of others since the user has read, deleted or written something.
+    /// Number of messages after the user's read position, deleted position and newest own message.
     pub(super) fn unread(&self, user: User, channel: Channel) -> u32 {
         let row = self.rows.get(&(user, channel)).copied().unwrap_or_default();
         let mut unread = 0;
@@ -70,7 +70,7 @@ impl Model {
         unread
     }
 
-    /// Reads, deletes or acknowledges up to a sequence; a row is made where `make` says so.
+    /// Raises the positions of a conversation. A missing conversation is created only if `make` is true.
     pub(super) fn change(&mut self, user: User, channel: Channel, (read, deleted, commands): (u32, u32, u32), make: bool) {
         if !make && !self.rows.contains_key(&(user, channel)) {
             return;
@@ -82,7 +82,7 @@ impl Model {
         row.commands = row.commands.max(commands);
     }
 
-    /// The first message, or command, between some users.
+    /// Creates the conversation for a first message or command, if it is missing.
     pub(super) fn first(&mut self, user: User, channel: Channel, command: bool, before: u32) {
         let row = self.rows.entry((user, channel)).or_default();
         if command && !row.has_commands {

@@ -1,5 +1,5 @@
-//! Random histories of messages that go: by the oldest, or singly. After each step conversations and repetitions are what the model says, wherever
-//! the log is cut, and whatever a crash or a compaction left.
+//! Tests trimming and deletion of messages with random sequences of events. Conversations and the detection of duplicates must agree with
+//! the model, for any batch sizes, and after crashes and compactions.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -27,17 +27,17 @@ const CHANNELS: usize = 2;
 enum Event {
     /// Channel and writer.
     Send(usize, usize),
-    /// A message that was sent earlier comes once more.
+    /// Repeats an earlier message.
     Repeat(usize),
-    /// Channel, user, messages that stay unread.
+    /// Fields: channel, user, number of messages that stay unread.
     Read(usize, usize, u32),
     Hide(usize, usize),
-    /// Channel and how many of the oldest sequences go.
+    /// Fields: channel, number of oldest sequences to remove.
     Trim(usize, u32),
     /// Channel and sequences.
     Delete(usize, Vec<u32>),
     Apply(Vec<usize>),
-    /// Index rows of what is gone may go now.
+    /// Compacts the index, which may drop the rows of removed messages.
     Compact,
     Crash,
 }
@@ -52,7 +52,7 @@ fn event() -> impl Strategy<Value = Event> {
         60 => (channel.clone(), 0..12_u32).prop_map(|(c, seqs)| Event::Trim(c, seqs)),
         80 => (channel, prop::collection::vec(1..15_u32, 1..4)).prop_map(|(c, seqs)| Event::Delete(c, seqs)),
         150 => prop::collection::vec(1..5_usize, 0..4).prop_map(Event::Apply),
-        // These wait for the disk.
+        // These events are rare, because they are slow.
         2 => Just(Event::Compact),
         2 => Just(Event::Crash),
     ]
@@ -62,9 +62,9 @@ struct History<'a> {
     world: &'a mut World,
     model: Model,
     run: u64,
-    /// A trim removes messages, and the channel's row does not say so.
+    /// Injects a bug: a trim removes messages, but does not update the first sequence in the row of the channel.
     without_floor: bool,
-    /// What was sent, in its order: channel, message, and where it was stored last.
+    /// All sent messages in order: channel, message, and the sequence under which it was last stored.
     sent: Vec<(usize, Text, u32)>,
     /// First sequence that is kept.
     first: [u32; CHANNELS],
@@ -110,7 +110,7 @@ impl History<'_> {
             Event::Repeat(number) => {
                 let Some((channel, text, seq)) = self.sent.get(*number).cloned() else { return Ok(()) };
                 self.append(channel, &text);
-                // One that was trimmed is a new message; one that was deleted singly is known by its number.
+                // A trimmed message is stored again as a new one. An individually deleted message is still recognised as a duplicate.
                 if seq < self.first[channel] {
                     self.model.send(&self.channel(channel), &text.from);
                     self.sent[*number].2 = self.model.last(&self.channel(channel));
@@ -175,7 +175,7 @@ impl History<'_> {
 
     fn delete(&mut self, channel: usize, seqs: &[u32]) {
         let key = self.channel(channel);
-        // Those that a backend could name.
+        // Only delete sequences between the first and the last message, as a backend would.
         let there = |seq: &&u32| **seq >= self.first[channel] && **seq <= self.model.last(&key);
         let id =
             |seq: &u32| self.sent.iter().rfind(|(of, _, at)| (of, at) == (&channel, seq)).map(|(_, text, _)| (u64::from(*seq), text.id));
@@ -184,7 +184,7 @@ impl History<'_> {
         messages.iter().for_each(|(seq, _)| self.model.remove(&key, u32::try_from(*seq).expect("small")));
     }
 
-    /// What each user sees, asked as the api asks it.
+    /// Compares what each user sees with the model, using the same queries as the api.
     fn check(&self) -> Result<(), TestCaseError> {
         for user in 0..USERS {
             let uid = self.uid(user);

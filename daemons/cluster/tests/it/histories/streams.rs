@@ -1,5 +1,5 @@
-//! Random histories of streams: the api repeats events to each new owner of a channel, saves come twice, late or never, and the cluster dies. After
-//! each step the stored text holds exactly the events that it says it holds.
+//! Tests stream messages with random sequences of steps. The api repeats events to each new owner of a channel. Saves arrive twice, late or
+//! never, and the cluster daemon crashes. The stored text must always be the result of exactly the events that are recorded as included.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,23 +17,23 @@ use super::world::World;
 
 const STREAMS: usize = 2;
 const KEYS: [&str; 2] = ["main", "thoughts"];
-/// Life of the api that numbers the events.
+/// Incarnation of the api process that numbers the events.
 const API: u64 = 7;
 
-/// A mistake that the histories must find.
+/// An injected bug that the tests must find.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
-    /// A new owner takes in what the stored text holds already.
+    /// A new owner applies events that the stored text already includes.
     AbsorbedTwice,
 }
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// Stream and key: a text grows by a word.
+    /// Adds a word to a text. Fields: stream, key.
     Grow(usize, usize),
-    /// Stream and key: a text ends.
+    /// Ends a text. Fields: stream, key.
     End(usize, usize),
-    /// The owner of a stream sends a save, which arrives or does not.
+    /// The owner of a stream sends a save. The flag says whether it arrives.
     Save(usize, bool),
     /// The owner repeats the save until it is answered.
     Answer(usize),
@@ -57,7 +57,7 @@ fn step() -> impl Strategy<Value = Step> {
         80 => (0..STREAMS).prop_map(Step::Die),
         60 => Just(Step::Late),
         100 => prop::collection::vec(1..5_usize, 0..4).prop_map(Step::Apply),
-        // These wait for the disk.
+        // These steps are rare, because they are slow.
         1 => Just(Step::Flush),
         1 => Just(Step::Crash),
     ]
@@ -66,10 +66,10 @@ fn step() -> impl Strategy<Value = Step> {
 /// An event of a stream: its key, and the word that it adds; `None`: it ends the text.
 type Event = (usize, Option<String>);
 
-/// What events have come to: the text of each key, and whether it has ended.
+/// Result of a list of events: the text of each key, and whether it has ended.
 type Texts = BTreeMap<usize, (String, bool)>;
 
-/// The model.
+/// Applies an event to the model.
 fn add(texts: &mut Texts, (key, word): &Event) {
     let (text, over) = texts.entry(*key).or_default();
     match word {
@@ -85,7 +85,7 @@ fn texts(events: &[Event]) -> Texts {
     texts
 }
 
-/// What is stored, in the form of the model.
+/// Converts the stored state to the form of the model.
 fn stored_texts(stored: &pb::Events) -> Texts {
     let place = |name: &str| KEYS.iter().position(|key| *key == name).expect("a key of ours");
     stored.keys.iter().map(|row| (place(&row.key), (row.text.clone(), row.status().is_over()))).collect()
@@ -99,11 +99,11 @@ fn absorbed(stored: &pb::Events) -> usize {
 /// A stream with the worker that owns it.
 #[derive(Default)]
 struct Stream {
-    /// All events that the api took, in order; their numbers begin at 1.
+    /// All events that the api has accepted, in order. Their numbers begin at 1.
     events: Vec<Event>,
-    /// The api has forgotten so many of them.
+    /// Number of events that are settled, so that the api no longer repeats them.
     settled: usize,
-    /// Life of the owner.
+    /// Incarnation of the owner.
     life: u64,
     /// The stored state that the owner knows, and the texts in its memory.
     stored: pb::Events,
@@ -112,7 +112,7 @@ struct Stream {
 }
 
 impl Stream {
-    /// What has changed since the stored state.
+    /// Creates a save with the changes since the stored state.
     fn save(&self, of: pb::EventsOf) -> pb::EventsChange {
         let (mut keys, mut pieces) = (Vec::new(), Vec::new());
         for (key, (text, over)) in &self.texts {
@@ -122,7 +122,7 @@ impl Stream {
             let status = if *over { EventStatus::Closed } else { EventStatus::Open };
             let row = pb::EventKey { key: name.clone(), status: status.into(), ..Default::default() };
             match text.get(old.text.len()..) {
-                // The row takes the text over from the pieces.
+                // The text has ended, so the whole text replaces its pieces.
                 _ if *over && !old.status().is_over() => keys.push(pb::EventKey { text: text.clone(), pieces: old.pieces, ..row }),
                 Some(more) if !*over && !more.is_empty() => {
                     keys.extend(known.is_none().then_some(row));
@@ -166,7 +166,7 @@ impl History<'_> {
         read(&self.world.db, &request).expect("events").events.remove(0)
     }
 
-    /// An owner reads what is stored, and the api repeats to it what is not settled.
+    /// The owner loads the stored state, and the api repeats its unsettled events.
     fn load(&mut self, stream: usize) {
         self.world.apply(&[2, 1]);
         let stored = self.stored(stream);
@@ -203,7 +203,7 @@ impl History<'_> {
         self.world.apply(&[1]);
         let (stored, sent) = (self.stored(stream), save.events.expect("events"));
         if (stored.revision, stored.writer) != (sent.revision, sent.writer) {
-            // An owner before this one was faster.
+            // A late save of a previous owner was stored first.
             return self.load(stream);
         }
         let of = &mut self.streams[stream];
@@ -246,7 +246,7 @@ impl History<'_> {
         Ok(())
     }
 
-    /// What is stored is what the events in it come to, and holds all that the api has forgotten.
+    /// Checks that the stored texts match the events that they include, and that they include all settled events.
     fn check(&self) -> Result<(), TestCaseError> {
         for (number, stream) in self.streams.iter().enumerate() {
             let stored = self.stored(number);
@@ -257,10 +257,10 @@ impl History<'_> {
         Ok(())
     }
 
-    /// Everything is saved in the end.
+    /// Saves all remaining events, and checks the result.
     fn finish(&mut self) -> Result<(), TestCaseError> {
         for stream in 0..STREAMS {
-            // The first save may come too late, behind one of an earlier owner.
+            // The first attempt may be refused, because a save of a previous owner was stored first.
             for _ in 0..3 {
                 self.save(stream, true);
                 self.answer(stream);

@@ -1,4 +1,5 @@
-//! Real machines and stores under a log that a test writes: batches are cut anywhere, a crash leaves what was flushed.
+//! Real state machines and a real database, with a log that the test writes. The test chooses the batch sizes, and can simulate a crash,
+//! after which only flushed data remains.
 
 use std::collections::HashMap;
 
@@ -21,7 +22,7 @@ struct Group {
     entries: Vec<Entry>,
     applied: usize,
     next_index: u64,
-    /// What each entry was answered, by index.
+    /// Answer to each entry, by log index.
     answers: HashMap<u64, Bytes>,
 }
 
@@ -30,17 +31,17 @@ pub(super) struct World {
     folder: TempDir,
     pub(super) db: DataDb,
     groups: [Group; 2],
-    /// Restores that it has been through.
+    /// Number of restores so far.
     pub(super) restores: u32,
 }
 
-/// The first start after a restore comes later than all that is ever sent, and so long after the moment of the backup. Unit: ms.
+/// Time of the first start after a restore, which is later than all messages. The backup was made `LOST_MS` before. Unit: ms.
 const START_MS: i64 = 10_000_000_000;
 const LOST_MS: i64 = 100_000;
-/// What quiet channels skip then.
+/// Number of sequences that a quiet channel skips after such a restore.
 pub(super) const GAP: u32 = 10_100;
 
-/// The files of a backup, and where the logs went on.
+/// The files of a backup, and the next log index of each group.
 pub(super) struct Saved {
     folder: TempDir,
     next: [u64; 2],
@@ -73,7 +74,7 @@ impl Group {
         }
     }
 
-    /// Goes on where the stored state ends.
+    /// Continues with a new state machine, at the position of the stored state.
     fn restart(&mut self, mut machine: Box<dyn StateMachine>) {
         let record = machine.applied().expect("a record");
         let index = record.map_or(0, |record| u64::from_be_bytes(record.as_ref().try_into().expect("an index")));
@@ -109,7 +110,7 @@ impl World {
         self.propose(1, command)
     }
 
-    /// Applies what is in the logs, in batches of these sizes; the last one takes the rest.
+    /// Applies all new log entries, in batches of these sizes. A final batch takes the rest.
     pub(super) fn apply(&mut self, cuts: &[usize]) {
         for group in &mut self.groups {
             group.apply(&mut cuts.iter().copied());
@@ -121,7 +122,7 @@ impl World {
         &self.groups[1].answers[&index]
     }
 
-    /// Another node goes on where this one stands, with what a snapshot has.
+    /// Simulates a move to another node: installs snapshots of both groups in a new database.
     pub(super) fn hand_over(&mut self) {
         let folder = tempfile::tempdir().expect("a folder");
         let db = DataDb::open(folder.path(), &Options::default()).expect("a database");
@@ -151,14 +152,14 @@ impl World {
         }
     }
 
-    /// Everything that was applied until now.
+    /// Makes a backup of everything that is applied.
     pub(super) fn backup(&mut self) -> Saved {
         let folder = tempfile::tempdir().expect("a folder");
         self.db.checkpoint(&folder.path().join("data")).expect("a copy");
         Saved { folder, next: self.groups.each_ref().map(|group| group.next_index) }
     }
 
-    /// Goes on with a backup.
+    /// Restores a backup.
     pub(super) fn restore(&mut self, saved: &Saved) {
         let folder = tempfile::tempdir().expect("a folder");
         crate::release::copy(&saved.folder.path().join("data"), folder.path());
@@ -177,9 +178,9 @@ impl World {
         (self.folder, self.db) = (folder, db);
     }
 
-    /// The process dies: a copy of its files is what the next one finds.
+    /// Simulates a crash: continues with a copy of the database files, which lacks all unflushed data.
     pub(super) fn crash(&mut self) {
-        // A compaction may replace files meanwhile; then the copy does not open, and another one is made.
+        // If a compaction replaces files during the copy, the copy cannot be opened. Then try again.
         let (copy, db) = (0..100).find_map(|_| self.copy()).expect("a copy that opens");
         self.db = db;
         for (group, machine) in self.groups.iter_mut().zip(machines(&self.db)) {

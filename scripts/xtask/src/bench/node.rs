@@ -18,7 +18,7 @@ const READY_WITHIN: Duration = Duration::from_secs(120);
 /// Interval at which to check whether a starting supervisor has exited.
 const POLL: Duration = Duration::from_millis(200);
 
-/// A running node. [`BenchNode::stop`] stops it. A drop kills the supervisor, which ends all its processes.
+/// A running node. [`BenchNode::stop`] stops it. A drop kills only the supervisor, so the daemons keep running.
 #[derive(Debug)]
 pub(super) struct BenchNode {
     bin: PathBuf,

@@ -16,8 +16,6 @@ pub const READ_RETRY_PAUSE: Duration = Duration::from_millis(500);
 pub const SAVE_EVERY: Duration = Duration::from_secs(1);
 /// Pause after the first refusal of a single message. It doubles with each refusal.
 pub const REFUSED_PAUSE: Duration = Duration::from_millis(200);
-/// A group waits this long for the answer to a retry. After it, the channels that are not blocked continue.
-pub const ANSWER_WAIT: Duration = Duration::from_secs(1);
 /// A message that keeps failing for this long while others succeed becomes a dead letter, even if the consumer never explicitly refused it.
 pub const ALONE_FOR: Duration = Duration::from_secs(3_600);
 /// Maximum pause between the retries of a message that fails without a refusal. It is long, because the message may crash the consumer each time.

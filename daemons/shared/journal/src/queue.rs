@@ -38,11 +38,6 @@ impl<'a> Batch<'a> {
         Self { messages: messages.iter().collect(), apart: false, items: messages.len() }
     }
 
-    /// Creates the batch to retry a message that has already failed in a batch of its own.
-    pub(crate) fn apart(message: &'a Message) -> Self {
-        Self { messages: vec![message], apart: true, items: 1 }
-    }
-
     /// Lane of the messages.
     pub fn lane(&self) -> u8 {
         self.messages.first().map_or(0, |message| message.lane)
@@ -188,14 +183,10 @@ impl Queue {
         next.chain(all.last()).copied().collect()
     }
 
-    /// Returns the message at a position.
-    pub(crate) fn message(&self, at: usize) -> Option<&Message> {
-        self.items.get(at)?.message.as_ref()
-    }
-
     /// Creates a batch of one message.
-    pub(crate) fn single(&self, at: usize) -> Option<Batch<'_>> {
-        Some(Batch { messages: vec![self.message(at)?], apart: false, items: 1 })
+    pub(crate) fn single(&self, at: usize, apart: bool) -> Option<Batch<'_>> {
+        let message = self.items.get(at)?.message.as_ref()?;
+        Some(Batch { messages: vec![message], apart, items: 1 })
     }
 
     /// Removes a message that was taken out of order, or given up. Returns the new cursor, if it moved.
@@ -287,7 +278,7 @@ mod tests {
     }
 
     fn ids(queue: &Queue, places: impl IntoIterator<Item = usize>) -> Vec<i64> {
-        places.into_iter().filter_map(|at| queue.message(at)).map(|message| message.id).collect()
+        places.into_iter().filter_map(|at| queue.single(at, false)).map(|batch| batch.messages[0].id).collect()
     }
 
     #[test]

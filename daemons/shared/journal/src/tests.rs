@@ -35,8 +35,6 @@ struct Memory {
     /// Unit: ms.
     save_takes: AtomicU64,
     disk_short: AtomicBool,
-    /// True: storing a dead letter fails, as it can right after an upgrade.
-    refuses_dead: AtomicBool,
     reads: AtomicUsize,
 }
 
@@ -53,7 +51,6 @@ impl Memory {
             saves_fail: AtomicBool::default(),
             save_takes: AtomicU64::default(),
             disk_short: AtomicBool::default(),
-            refuses_dead: AtomicBool::default(),
             reads: AtomicUsize::default(),
         })
     }
@@ -151,9 +148,6 @@ impl Journal for Memory {
     }
 
     async fn put_dead(&self, letter: pb::DeadLetter) -> Result<(), CallError> {
-        if self.refuses_dead.load(Ordering::Relaxed) {
-            return Err(CallError::NotSent);
-        }
         let mut dead = self.dead.lock();
         dead.retain(|other| other.key != letter.key);
         dead.push(letter);
@@ -169,7 +163,7 @@ impl Journal for Memory {
     }
 }
 
-/// A consumer that records its messages. The first `failures` batches fail, and a batch with the message `hang_on` gets no answer.
+/// A consumer that records its messages. The first `failures` batches fail, and a batch with the message `hang_on` never ends.
 #[derive(Default)]
 struct Sink {
     taken: Mutex<Vec<(u8, Vec<u8>)>>,
@@ -211,8 +205,7 @@ impl Consumer for Sink {
         let ids: Vec<u8> = batch.messages.iter().flat_map(|message| message.body.to_vec()).collect();
         let hang_on = u8::try_from(self.hang_on.load(Ordering::Relaxed)).unwrap();
         if hang_on != 0 && ids.contains(&hang_on) {
-            tokio::time::sleep(Duration::from_secs(30)).await;
-            return fails(Trouble::TooMuch);
+            std::future::pending::<()>().await;
         }
         if self.failures.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1)).is_ok() {
             return fails(Trouble::Away);

@@ -3,20 +3,14 @@
 
 use std::sync::Arc;
 
-use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use wk_proto::cluster::v1 as pb;
 
 use super::Feed;
-use crate::consumer::{Failure, Message, Trouble};
-use crate::following::Parts;
+use crate::consumer::{Failure, Trouble};
 use crate::letters;
-use crate::limits::{ANSWER_WAIT, HELD_MAX, OTHERS_MAX, RETRY_MIN};
-use crate::queue::Batch;
+use crate::limits::{HELD_MAX, OTHERS_MAX, RETRY_MIN};
 use crate::suspect::{Requests, Suspect, Verdict};
-
-/// A message that was sent again, with the result.
-type Retried = (Message, Result<(), (Failure, Requests)>);
 
 /// A blocked channel, whose oldest message failed alone.
 pub(super) struct Held {
@@ -24,32 +18,8 @@ pub(super) struct Held {
     /// Lane of the message.
     lane: u8,
     suspect: Suspect,
-    /// Time of the next retry, or of the next check whether a slow retry has finished.
+    /// Time of the next retry.
     pub(super) resume_at: Instant,
-    /// A retry that has had no answer for [`ANSWER_WAIT`].
-    /// It is aborted when the feed ends; the next run of the process then sends the message again.
-    slow: JoinSet<Retried>,
-    /// A faulty message whose dead letter could not be stored, and the reason.
-    faulty: Option<(Message, Failure)>,
-}
-
-impl Held {
-    /// Sends a message, unless a retry is in flight. `None`: there is no answer yet.
-    async fn send(&mut self, parts: &Arc<Parts>, message: &Message) -> Option<Retried> {
-        if !self.slow.is_empty() {
-            return self.slow.try_join_next()?.ok();
-        }
-        let (parts, message) = (Arc::clone(parts), message.clone());
-        let mut retry = Box::pin(async move {
-            let taken = parts.offer(&Batch::apart(&message)).await;
-            (message, taken)
-        });
-        let answer = timeout(ANSWER_WAIT, &mut retry).await;
-        if answer.is_err() {
-            self.slow.spawn(retry);
-        }
-        answer.ok()
-    }
 }
 
 impl Feed {
@@ -70,35 +40,24 @@ impl Feed {
         self.queue.hold(&channel, true);
         self.trial.gone(1);
         let now = Instant::now();
-        let suspect = Suspect::new(self.parts.terms.patience.refusals, now);
-        self.held.push(Held { channel, lane, suspect, resume_at: now, slow: JoinSet::new(), faulty: None });
+        self.held.push(Held { channel, lane, suspect: Suspect::new(self.parts.terms.patience.refusals, now), resume_at: now });
         self.judge(self.held.len() - 1, failure, requests).await;
     }
 
-    /// Sends the oldest message of a held channel again, alone. The other channels do not wait for a slow answer.
+    /// Sends the oldest message of a held channel again, alone.
     pub(super) async fn try_again(&mut self, at: usize) {
-        let Some(held) = self.held.get_mut(at) else { return };
+        let Some(held) = self.held.get(at) else { return };
         let place = self.queue.first_of(&held.channel);
-        let found = place.and_then(|place| Some((place, self.queue.message(place)?.clone())));
-        let Some((place, message)) = found else { return self.let_go(at) };
-        if let Some((_, failure)) = held.faulty.take().filter(|(faulty, _)| *faulty == message) {
-            return self.give_up(at, &failure).await;
-        }
-        let Some((sent, taken)) = held.send(&self.parts, &message).await else {
-            held.resume_at = Instant::now() + ANSWER_WAIT;
-            return;
-        };
-        if sent != message {
-            // The message was taken meanwhile. The next one is tried at once.
-            return;
-        }
-        let (failure, requests) = match taken {
-            Ok(()) => {
+        let Some((place, batch)) = place.and_then(|place| Some((place, self.queue.single(place, true)?))) else { return self.let_go(at) };
+        let last_s = batch.messages.first().map_or(0, |message| message.timestamp_s);
+        let (failure, requests) = match self.offer(&batch).await {
+            None => return,
+            Some(Ok(())) => {
                 let upto = self.queue.taken_early(place);
-                self.took(1, sent.timestamp_s, upto);
+                self.took(1, last_s, upto);
                 return self.let_go(at);
             }
-            Err(failed) => failed,
+            Some(Err(failed)) => failed,
         };
         self.report(1, &failure);
         if self.stop.is_cancelled() || self.is_too_old(&failure).await {
@@ -146,7 +105,7 @@ impl Feed {
     /// Sends these messages one by one, until the consumer takes one.
     async fn is_any_taken(&mut self, places: Vec<usize>) -> bool {
         for place in places {
-            let Some(batch) = self.queue.single(place) else { continue };
+            let Some(batch) = self.queue.single(place, false) else { continue };
             let last_s = batch.messages.first().map_or(0, |message| message.timestamp_s);
             match self.offer(&batch).await {
                 None => return false,
@@ -178,12 +137,13 @@ impl Feed {
         let Some(held) = self.held.get_mut(at) else { return };
         let (attempts, now_ms) = (held.suspect.tries(), self.parts.journal().now_ms());
         let place = self.queue.first_of(&held.channel);
-        let Some((place, message)) = place.and_then(|place| Some((place, self.queue.message(place)?))) else { return self.let_go(at) };
+        let Some((place, batch)) = place.and_then(|place| Some((place, self.queue.single(place, true)?))) else { return self.let_go(at) };
+        let Some(message) = batch.messages.first() else { return };
         let letter = letters::refused(&self.parts.terms.patience, message, failure, attempts, now_ms);
         let (channel, seq) = (message.channel.id.clone(), message.seq);
         if let Err(err) = self.parts.journal().put_dead(letter).await {
             tracing::warn!(consumer = &*self.parts.name, %err, "a dead letter was not stored");
-            (held.resume_at, held.faulty) = (Instant::now() + RETRY_MIN, Some((message.clone(), failure.clone())));
+            held.resume_at = Instant::now() + RETRY_MIN;
             return;
         }
         let reason = &failure.reason;

@@ -23,46 +23,6 @@ async fn a_message_that_is_refused_alone_is_a_dead_letter_and_the_others_arrive(
     run.end().await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_message_without_an_answer_does_not_delay_other_channels() {
-    let sink = Arc::new(Sink { hang_on: AtomicUsize::new(1), ..Sink::default() });
-    let run = Run::start(Memory::new(1), sink, 100).await;
-    run.journal.append_to("slow", (0, 1, 2), &[1]);
-    // Until the first timeout, nothing shows which message is the reason.
-    tokio::time::sleep(Duration::from_secs(31)).await;
-    for id in 2..=200 {
-        let stored = Instant::now();
-        run.journal.append(0, u64::from(id), 2, &[id]);
-        run.until(|run| run.sink.ids().last() == Some(&id)).await;
-        assert!(stored.elapsed() < Duration::from_secs(3), "{id}: {:?}", stored.elapsed());
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
-    run.journal.append_to("slow", (0, 201, 2), &[201]);
-    run.sink.hang_on.store(0, Ordering::Relaxed);
-    run.journal.saved(0, 201).await;
-    assert!(run.sink.ids().ends_with(&[200, 1, 201]), "its channel keeps the order");
-    run.end().await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_faulty_message_is_not_sent_again_while_its_dead_letter_is_not_stored() {
-    let sink = Arc::new(Sink { refuses: Mutex::new([1].into()), ..Sink::default() });
-    let run = Run::start(Memory::new(1), sink, 100).await;
-    run.journal.refuses_dead.store(true, Ordering::Relaxed);
-    run.journal.append_to("bad", (0, 1, 2), &[1]);
-    for id in 2..=100 {
-        run.journal.append(0, u64::from(id), 2, &[id]);
-        tokio::time::sleep(Duration::from_secs(5)).await;
-    }
-    let attempts = run.sink.attempts.load(Ordering::Relaxed);
-    tokio::time::sleep(HOUR).await;
-    assert_eq!((run.sink.attempts.load(Ordering::Relaxed), run.dead()), (attempts, vec![]));
-    run.journal.refuses_dead.store(false, Ordering::Relaxed);
-    run.journal.saved(0, 100).await;
-    assert_eq!((run.dead(), run.sink.attempts.load(Ordering::Relaxed)), (vec![1], attempts));
-    run.end().await;
-}
-
 /// No other channel has messages, so newer messages of the same channel are used to test the consumer.
 #[tokio::test(start_paused = true)]
 async fn refused_messages_at_the_front_do_not_hold_their_channel() {

@@ -165,17 +165,7 @@ impl Parts {
         let (pulls, line) = pull::open(&context.config().datasource, back, metrics.datasource_last.clone()).or_exit(Exit::BadConfig)?;
         let incoming = Incoming { answers: answers.clone(), outcomes: outcomes.clone(), notices, hooks, pulls };
         let incoming = LinkServer::new(context.instance(), context.incarnation(), Arc::new(incoming));
-        context.set_in_flight_source({
-            let links = links.clone();
-            let incoming = incoming.clone();
-            let bounds = bounds.clone();
-            let pending = metrics.webhook_pending.clone();
-            move || InFlight {
-                unsettled: links.unsettled() + incoming.unsettled() + u64::try_from(bounds.requests()).unwrap_or(0),
-                pending_webhooks: u64::try_from(pending.get()).unwrap_or(0),
-                ..InFlight::default()
-            }
-        });
+        report_in_flight(context, links.clone(), incoming.clone(), bounds.clone(), &metrics);
         let (owners, ids) = (Owners::new(table.clone(), metrics.owner_retries.clone()), open_ids(context, &data, &tasks, &edges));
         let me = context.instance();
         let registry = context.metrics().clone();
@@ -227,6 +217,16 @@ impl Parts {
             tasks,
         })
     }
+}
+
+/// Tells the supervisor on request how much work is unfinished, so that it can wait for it.
+fn report_in_flight(context: &Context, links: LinkSet, incoming: LinkServer, bounds: Bounds, metrics: &ApiMetrics) {
+    let pending = metrics.webhook_pending.clone();
+    context.set_in_flight_source(move || InFlight {
+        unsettled: links.unsettled() + incoming.unsettled() + u64::try_from(bounds.requests()).unwrap_or(0),
+        pending_webhooks: u64::try_from(pending.get()).unwrap_or(0),
+        ..InFlight::default()
+    });
 }
 
 /// Message ids of the api, whose lease is renewed until the links end.

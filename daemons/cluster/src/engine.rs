@@ -123,13 +123,11 @@ impl Engine {
     pub async fn open(config: &Config, metrics: &Metrics, reached: impl Fn(Stage)) -> Result<Self, OpenError> {
         let waits = |why: String| reached(Stage::Waits(why));
         let (opened, links) = open_folders(config, &waits).await?;
-        let backend: Arc<dyn LogBackend> = Arc::new(opened.log.clone());
-        let writer = LogWriter::start(Arc::clone(&backend), WriterOptions::default()).map_err(OpenError::Threads)?;
+        let writer = LogWriter::start(Arc::new(opened.log.clone()), WriterOptions::default()).map_err(OpenError::Threads)?;
         reached(Stage::Store);
 
         let groups = start_consensus(config, &opened, &writer, links.as_ref())?;
-        let tasks = TaskTracker::new();
-        let stop = CancellationToken::new();
+        let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
         let agreed = SharedLayout::default();
         let parts = GroupParts {
             groups: groups.clone(),
@@ -141,7 +139,7 @@ impl Engine {
             tasks: tasks.clone(),
             stop: stop.clone(),
         };
-        let ids = IdService::open(config.node, writer.clone(), &*backend).map_err(OpenError::Read)?;
+        let ids = IdService::open(config.node, writer.clone(), &opened.log).map_err(OpenError::Read)?;
         let grouped = async {
             let group = node_group(config, &parts, opened.identity.joined, &waits).await?;
             let layout = agree(config, &parts, &group, &opened.identity).await?;

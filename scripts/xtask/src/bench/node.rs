@@ -18,7 +18,7 @@ const READY_WITHIN: Duration = Duration::from_secs(120);
 /// Interval at which to check whether a starting supervisor has exited.
 const POLL: Duration = Duration::from_millis(200);
 
-/// A running node. [`BenchNode::stop`] stops it. A drop kills only the supervisor, so the daemons keep running.
+/// A running node. [`BenchNode::stop`] stops it. A drop does too, but reports no failure.
 #[derive(Debug)]
 pub(super) struct BenchNode {
     bin: PathBuf,
@@ -137,6 +137,8 @@ impl BenchNode {
 impl Drop for BenchNode {
     fn drop(&mut self) {
         if matches!(self.supervisor.try_wait(), Ok(None)) {
+            // Stop the daemons too. They would outlive a killed supervisor, and disturb later measurements.
+            self.wkctl().args(["stop", "--supervisor"]).stdout(Stdio::null()).status().ok();
             self.supervisor.kill().ok();
             self.supervisor.wait().ok();
         }

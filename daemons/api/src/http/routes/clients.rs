@@ -1,7 +1,7 @@
 //! Port for clients (`docs/protocol/http.md` §14). Users authenticate with their login token. They can then use some routes of the business API, but
 //! only for data that they may see.
 //!
-//! Each handler decodes the request, replaces the user in it with the authenticated one, checks the channel with [`access::view`], and calls the
+//! Each handler decodes the request, replaces the user in it with the authenticated one, checks the channel with [`view`], and calls the
 //! function of the business route. So a client cannot send requests in the name of another user.
 
 use std::sync::Arc;

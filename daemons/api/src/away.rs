@@ -100,7 +100,7 @@ impl Ports<'_> {
         let secure = port.has_tls(self.context.config()).then(|| Arc::clone(self.secure.get_or_insert_with(certified)));
         let (router, connections) = (router(port, self.away.clone()), self.away.metrics.connections.clone());
         let (serving, mut ending) =
-            listen::serve(listener, secure, router, (connections, port.timeouts()), self.stop.clone()).or_exit(Exit::Failed)?;
+            listen::serve(listener, secure, router, connections, port.timeouts(), self.stop.clone()).or_exit(Exit::Failed)?;
         let serving = async move {
             if let Err(err) = serving.await {
                 tracing::error!(%err, port = port.name(), "http server ended");

@@ -56,7 +56,7 @@ pub(crate) struct Demo {
 
 impl Demo {
     /// `data` is the folder of the sessions, `runtime` the folder with the supervisor's socket.
-    pub(crate) fn new(api: Api, mut config: config::Demo, (data, runtime): (&Path, &Path)) -> Self {
+    pub(crate) fn new(api: Api, mut config: config::Demo, data: &Path, runtime: &Path) -> Self {
         // Only a supervisor can kill workers for the demo.
         config.kill &= runtime.join("control.sock").exists();
         Self {

@@ -73,7 +73,8 @@ pub fn serve(
     listener: &std::net::TcpListener,
     secure: Option<Arc<ServerConfig>>,
     router: Router,
-    (connections, timeouts): (IntGauge, Timeouts),
+    connections: IntGauge,
+    timeouts: Timeouts,
     stop: CancellationToken,
 ) -> io::Result<(impl Future<Output = io::Result<()>> + Send + 'static, Ending)> {
     serve_at_most(CONNECTIONS_MAX, listener, Port { router, secure, connections, timeouts }, stop)
@@ -97,8 +98,7 @@ fn serve_at_most(
         let (clients, closing) = (TaskTracker::new(), CancellationToken::new());
         // Cancel-safe: a connection that is not returned stays in the queue.
         while let Some((stream, peer)) = stop.run_until_cancelled(armed.next()).await {
-            let settings = (port.connections.clone(), port.timeouts);
-            let conn = Conn::new(stream, places.take(&stop).await, settings, Silent::new(silent.clone()));
+            let conn = Conn::new(stream, places.take(&stop).await, port.connections.clone(), port.timeouts, Silent::new(silent.clone()));
             clients.spawn(port.clone().talk(conn, peer, closing.clone()));
         }
         drop(armed);
@@ -260,7 +260,7 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let (gauge, stop) = (wk_telemetry::Metrics::new().gauge("wk_api_test", "Open."), CancellationToken::new());
         let router = Router::new().route("/", get(|| async { "hello" }));
-        let (serving, ending) = serve(&listener, None, router, (gauge.clone(), Timeouts::default()), stop.clone()).unwrap();
+        let (serving, ending) = serve(&listener, None, router, gauge.clone(), Timeouts::default(), stop.clone()).unwrap();
         let serving = tokio::spawn(serving);
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         while gauge.get() == 0 {
@@ -327,7 +327,7 @@ mod tests {
             let secure = Certificates::open(Files { certificate: file.clone(), key: file }, wk_rpc::clock::unix_s()).server(&["http/1.1"]);
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             let (gauge, stop) = (wk_telemetry::Metrics::new().gauge("wk_api_test", "Open."), CancellationToken::new());
-            let (serving, _) = serve(&listener, Some(secure), router, (gauge, Timeouts::default()), stop.clone()).unwrap();
+            let (serving, _) = serve(&listener, Some(secure), router, gauge, Timeouts::default(), stop.clone()).unwrap();
             let mut roots = rustls::RootCertStore::empty();
             roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes()).unwrap()).unwrap();
             let provider = Arc::new(rustls::crypto::ring::default_provider());

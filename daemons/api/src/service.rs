@@ -340,7 +340,7 @@ async fn start(context: &Context, parts: &Parts, running: &mut Running) -> Resul
         running.notices_tasks.spawn(async move { stop.run_until_cancelled(line.run(node)).await });
     }
     let me = Me { node: parts.config.node, incarnation: context.incarnation() };
-    running.webhooks = Some(prepare_webhooks(context, parts, running, (&endpoints, me)).await);
+    running.webhooks = Some(prepare_webhooks(context, parts, running, &endpoints, me).await);
     let mut queues = std::mem::take(&mut *parts.queues.lock());
     queues.bug = Bug::wanted(context.config());
     queues.start(&endpoints, (&parts.data, me), webhook, &parts.metrics, (&running.notices_tasks, &running.notices_stop));
@@ -348,7 +348,7 @@ async fn start(context: &Context, parts: &Parts, running: &mut Running) -> Resul
     if let Some(listener) = &parts.manager {
         let manager = routes::manager(parts.api.clone(), context.runtime_dir());
         parts.inlet.open(proxy::Port::Manager, manager.clone());
-        running.ports.push(Port::serve(proxy::Port::Manager, (listener, None), manager, parts.metrics.connections.clone())?);
+        running.ports.push(Port::serve(proxy::Port::Manager, listener, None, manager, parts.metrics.connections.clone())?);
     }
     if parts.manager.is_some() || parts.alerts.is_on() {
         let Shared { past, monitor, table, .. } = Shared::clone(&parts.api);
@@ -379,7 +379,7 @@ async fn cluster_answers(data: &ClusterData) {
 }
 
 /// Registers the webhooks. Retries while the cluster is busy.
-async fn prepare_webhooks(context: &Context, parts: &Parts, running: &Running, (endpoints, me): (&[Arc<Endpoint>], Me)) -> Prepared {
+async fn prepare_webhooks(context: &Context, parts: &Parts, running: &Running, endpoints: &[Arc<Endpoint>], me: Me) -> Prepared {
     let names: Vec<&str> = endpoints.iter().map(|endpoint| endpoint.name()).collect();
     let shared = webhook::Parts {
         cluster: parts.data.clone(),
@@ -415,12 +415,12 @@ async fn serve(context: &Context, parts: &Parts, running: &mut Running) -> Resul
             }
             listener = &mut demo_port, if running.demo.is_none() => {
                 let Some(config) = &parts.config.demo else { continue };
-                let folders = (&*context.config().data_path(), context.runtime_dir());
-                let demo = running.demo.insert(Demo::new(parts.api.clone(), config.clone(), folders));
+                let data = context.config().data_path();
+                let demo = running.demo.insert(Demo::new(parts.api.clone(), config.clone(), &data, context.runtime_dir()));
                 demo.start();
                 let router = demo.clone().router();
                 parts.inlet.open(proxy::Port::Demo, router.clone());
-                running.ports.push(Port::serve(proxy::Port::Demo, (&listener, None), router, parts.metrics.connections.clone())?);
+                running.ports.push(Port::serve(proxy::Port::Demo, &listener, None, router, parts.metrics.connections.clone())?);
             }
             _ = admit.requested() => {
                 parts.gate.open();
@@ -432,7 +432,7 @@ async fn serve(context: &Context, parts: &Parts, running: &mut Running) -> Resul
                 for (port, router) in business.into_iter().chain(parts.clients.iter().map(|clients| (proxy::Port::Clients, clients))) {
                     if let Some((_, listener, secure)) = parts.public.iter().find(|(name, ..)| *name == port) {
                         let connections = parts.metrics.connections.clone();
-                        running.ports.push(Port::serve(port, (listener, secure.as_ref()), router.clone(), connections)?);
+                        running.ports.push(Port::serve(port, listener, secure.as_ref(), router.clone(), connections)?);
                     }
                     parts.inlet.open(port, router.clone());
                 }

@@ -17,7 +17,7 @@ use wk_proto::cluster::v1::nodes_server::NodesServer;
 use wk_raft::{Group, Groups, Network, NoNetwork, ProposeError, RaftOptions};
 use wk_rpc::clock::unix_ms;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
-use wk_store::{DataDb, GroupId, LogBackend, LogWriter, Options, RaftDb, StoreError, WriterOptions};
+use wk_store::{DataDb, GroupId, LogWriter, Options, RaftDb, StoreError, WriterOptions};
 use wk_types::{Bucket, NodeId};
 
 use crate::append::{Appender, Gate};
@@ -172,8 +172,8 @@ impl Engine {
         };
         tasks.spawn(upkeep.run(stop.clone()));
         let nodes = Nodes { node: config.node, shards: dispatch.shards.clone(), group: node_group.clone(), agreed: agreed.clone(), gate };
-        let nodes = NodesService::start(nodes, links, &config.peers, (&tasks, &stop));
-        let takeover = start_takeover(&nodes, &dispatch.ids, (&tasks, &stop));
+        let nodes = NodesService::start(nodes, links, &config.peers, &tasks, &stop);
+        let takeover = start_takeover(&nodes, &dispatch.ids, &tasks, &stop);
         tasks.spawn(upkeep::raise_features(node_group, agreed, opened.db.clone(), config.raise_after, stop.clone()));
         tasks.spawn(upkeep::flush_loop(groups.clone(), opened.db.clone(), config.flush_every, metrics.clone(), stop.clone()));
         tracing::info!(node = %config.node, cluster = opened.identity.cluster, slot_groups = config.slot_groups, groups = opened.groups.len(), "node is open");
@@ -267,7 +267,7 @@ impl Engine {
 }
 
 /// Starts the takeover task, which chooses a new serving node when the current one fails. `None`: this node is alone.
-fn start_takeover(nodes: &NodesService, ids: &IdService, (tasks, stop): (&TaskTracker, &CancellationToken)) -> Option<Takeover> {
+fn start_takeover(nodes: &NodesService, ids: &IdService, tasks: &TaskTracker, stop: &CancellationToken) -> Option<Takeover> {
     let takeover = Takeover::new(nodes.steward()?.clone(), ids.clone());
     tasks.spawn(takeover.clone().run(stop.clone()));
     tasks.spawn(takeover.clone().read_ahead(stop.clone()));

@@ -188,7 +188,7 @@ impl Base {
         let node = NodeId(self.config.cluster.node_id);
         let endpoints = self.config.webhook.wanted_by(event);
         (!endpoints.is_empty()).then(|| {
-            let spool = |endpoint: &&str| Spool::new(self.cluster.clone(), endpoint, (event, node), self.incarnation);
+            let spool = |endpoint: &&str| Spool::new(self.cluster.clone(), endpoint, event, node, self.incarnation);
             let spools = endpoints.iter().map(spool).collect();
             let done = Arc::clone(inbox);
             let (notices, storing) =

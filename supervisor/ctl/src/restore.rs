@@ -204,7 +204,7 @@ fn restore(inputs: Inputs, places: &Places, how: How, output: Output, stop: &Ato
     let note = Note { moment_ms: newest.moment_ms, ids_ms: newest.ids_ms, cluster: newest.cluster.clone(), salvage: repair, protections };
     staged.note(&note)?;
     let (settings, beside) = staged.publish(places)?;
-    tell(places, &note, (settings, beside), &lost, output)?;
+    tell(places, &note, settings, beside, &lost, output)?;
     // A script must not mistake the salvaged part for the whole.
     Ok(if repair || !lost.is_empty() { Exit::Incomplete } else { Exit::Done })
 }
@@ -223,7 +223,8 @@ fn lacks(places: &Places, note: &Note, settings: Option<&Path>) -> Vec<String> {
 fn tell(
     places: &Places,
     note: &Note,
-    (settings, beside): (Option<PathBuf>, Vec<PathBuf>),
+    settings: Option<PathBuf>,
+    beside: Vec<PathBuf>,
     lost: &[Damage],
     output: Output,
 ) -> Result<(), Failure> {

@@ -191,13 +191,13 @@ mod tests {
         vec![pb::Command { routing_id: routing_id.to_owned(), change: Some(change) }]
     }
 
-    async fn put(world: &World, table: pb::Table, (uid, sub): (&str, u32), value: Vec<u8>) {
+    async fn put(world: &World, table: pb::Table, uid: &str, sub: u32, value: Vec<u8>) {
         let key = Some(pb::RowKey { table: table.into(), id: uid.to_owned(), sub });
         world.propose(change(uid, Change::Put(pb::PutRow { key, value }))).await.unwrap();
     }
 
     /// Puts a user on a list of the channel, or takes the user off it.
-    async fn list(world: &World, list: pb::List, channel: &ChannelKey, (uid, is_on): (&str, bool)) {
+    async fn list(world: &World, list: pb::List, channel: &ChannelKey, uid: &str, is_on: bool) {
         let list = Some(pb::ListKey { list: list.into(), channel: Some(reference(channel)) });
         let members = pb::ListChange { list, members: vec![uid.to_owned()] };
         world.propose(change(&channel.id, if is_on { Change::Add(members) } else { Change::Remove(members) })).await.unwrap();
@@ -219,9 +219,9 @@ mod tests {
             let banned = Some(pb::Bar { until_ms, ..pb::Bar::default() });
             pb::ChannelInfoRow { ban: true, banned, ..Default::default() }.encode_to_vec()
         };
-        put(&world, pb::Table::Device, ("ann", 0), token("phone")).await;
-        put(&world, pb::Table::Device, ("ann", 2), token("pc")).await;
-        put(&world, pb::Table::Device, ("ben", 1), token("")).await;
+        put(&world, pb::Table::Device, "ann", 0, token("phone")).await;
+        put(&world, pb::Table::Device, "ann", 2, token("pc")).await;
+        put(&world, pb::Table::Device, "ben", 1, token("")).await;
         for (uid, shown, expected) in [
             ("ann", "phone", None),
             ("ann", "pc", None),
@@ -234,16 +234,16 @@ mod tests {
         ] {
             assert_eq!(code(check_user(&world, uid, shown, &Keys::default()).await), expected, "{uid:?} {shown:?}");
         }
-        put(&world, pb::Table::Device, ("ann", 0), token("new")).await;
+        put(&world, pb::Table::Device, "ann", 0, token("new")).await;
         assert_eq!(code(check_user(&world, "ann", "phone", &Keys::default()).await), Some(Code::Unauthorized), "it was replaced");
-        put(&world, pb::Table::ChannelInfo, ("ann", 1), ban(0)).await;
+        put(&world, pb::Table::ChannelInfo, "ann", 1, ban(0)).await;
         assert_eq!(code(check_user(&world, "ann", "pc", &Keys::default()).await), Some(Code::Banned));
         assert_eq!(
             code(check_user(&world, "ann", "phone", &Keys::default()).await),
             Some(Code::Unauthorized),
             "strangers do not learn of the ban"
         );
-        put(&world, pb::Table::ChannelInfo, ("ann", 1), ban(1)).await;
+        put(&world, pb::Table::ChannelInfo, "ann", 1, ban(1)).await;
         assert_eq!(code(check_user(&world, "ann", "pc", &Keys::default()).await), None, "the ban is over");
     }
 
@@ -260,7 +260,7 @@ mod tests {
         for flag in 0..3 {
             assert_eq!(refused("ann", &keys).await, None);
             let quit = pb::DeviceRow { quit_ms: 1_000_001, ..Default::default() };
-            put(&world, pb::Table::Device, ("ann", flag), quit.encode_to_vec()).await;
+            put(&world, pb::Table::Device, "ann", flag, quit.encode_to_vec()).await;
         }
         assert_eq!(refused("ann", &keys).await, Some(Code::Unauthorized));
     }
@@ -273,7 +273,7 @@ mod tests {
         let pair = view(&world, "ann", "ben", 1).await.unwrap().channel;
         assert_eq!(pair, view(&world, "ben", "ann", 1).await.unwrap().channel);
         assert!(!may("eve", &pair.id, 1).await && !may("ann", &pair.id, 1).await && !may("ann", "ben____cmd", 1).await);
-        list(&world, pb::List::Deny, &ChannelKey::new("ben", ChannelType::PERSON), ("ann", true)).await;
+        list(&world, pb::List::Deny, &ChannelKey::new("ben", ChannelType::PERSON), "ann", true).await;
         assert!(may("ann", "ben", 1).await, "a blocked user still reads the old messages");
         assert_eq!(&*view(&world, "ann", "bot", 11).await.unwrap().channel.id, "ann@bot");
         assert!(may("ann", "ann@bot", 11).await && may("bot", "ann@bot", 11).await && !may("eve", "ann@bot", 11).await);
@@ -287,13 +287,13 @@ mod tests {
             let channel = ChannelKey::new(id, ChannelType(kind));
             assert!(!may("ann", id, kind).await, "{kind}: a stranger, or a channel that does not exist");
             assert_eq!(may("vic", id, kind).await, named.is_some(), "{kind}");
-            list(&world, pb::List::Subscribers, &channel, ("ann", true)).await;
+            list(&world, pb::List::Subscribers, &channel, "ann", true).await;
             assert!(may("ann", id, kind).await && !may("eve", id, kind).await, "{kind}");
             assert!(!may("ann", &format!("{id}____cmd"), kind).await, "{kind}: its commands");
-            list(&world, pb::List::Deny, &channel, ("ann", true)).await;
+            list(&world, pb::List::Deny, &channel, "ann", true).await;
             assert!(!may("ann", id, kind).await, "{kind}: denied");
-            list(&world, pb::List::Deny, &channel, ("ann", false)).await;
-            list(&world, pb::List::Subscribers, &channel, ("ann", false)).await;
+            list(&world, pb::List::Deny, &channel, "ann", false).await;
+            list(&world, pb::List::Subscribers, &channel, "ann", false).await;
             assert!(!may("ann", id, kind).await, "{kind}: removed");
         }
         assert!(view(&world, "ann", "", 2).await.is_err() && view(&world, "ann", "room", 0).await.is_err());
@@ -307,19 +307,19 @@ mod tests {
         let pair = view(&world, "ann", "ben", 1).await.unwrap().channel;
         let refused =
             async |channel: &ChannelKey, person_allow_on| code(check_writer(&world, "ann", channel, person_allow_on).await).is_some();
-        list(&world, pb::List::Subscribers, &room, ("ann", true)).await;
+        list(&world, pb::List::Subscribers, &room, "ann", true).await;
         assert_eq!([refused(&room, false).await, refused(&pair, false).await, refused(&pair, true).await], [false, false, true]);
-        list(&world, pb::List::Allow, &ben, ("ann", true)).await;
+        list(&world, pb::List::Allow, &ben, "ann", true).await;
         assert!(!refused(&pair, true).await, "on the allow list of ben");
-        list(&world, pb::List::Deny, &ben, ("ann", true)).await;
+        list(&world, pb::List::Deny, &ben, "ann", true).await;
         assert!(refused(&pair, false).await && !refused(&room, false).await, "blocked by ben");
-        list(&world, pb::List::Deny, &ben, ("ann", false)).await;
-        list(&world, pb::List::Allow, &room, ("eve", true)).await;
+        list(&world, pb::List::Deny, &ben, "ann", false).await;
+        list(&world, pb::List::Allow, &room, "eve", true).await;
         assert!(refused(&room, false).await, "only eve may write there");
-        list(&world, pb::List::Allow, &room, ("ann", true)).await;
+        list(&world, pb::List::Allow, &room, "ann", true).await;
         assert!(!refused(&room, false).await);
         let put_info =
-            async |id: &str, kind: u32, row: pb::ChannelInfoRow| put(&world, pb::Table::ChannelInfo, (id, kind), row.encode_to_vec()).await;
+            async |id: &str, kind: u32, row: pb::ChannelInfoRow| put(&world, pb::Table::ChannelInfo, id, kind, row.encode_to_vec()).await;
         put_info("room", 2, pb::ChannelInfoRow { disband: true, ..Default::default() }).await;
         assert!(refused(&room, false).await && !refused(&pair, false).await, "disbanded");
         put_info("ann", 1, pb::ChannelInfoRow { send_ban: true, ..Default::default() }).await;
@@ -364,17 +364,17 @@ mod tests {
         match step {
             Step::Send => world.store(group, "ann"),
             Step::Join(user) => {
-                list(world, pb::List::Subscribers, group, (USERS[user], true)).await;
+                list(world, pb::List::Subscribers, group, USERS[user], true).await;
                 conversation(USERS[user], pb::How::Join);
                 (seen[user].is_member, seen[user].deleted) = (true, 0);
             }
             Step::Leave(user) => {
-                list(world, pb::List::Subscribers, group, (USERS[user], false)).await;
+                list(world, pb::List::Subscribers, group, USERS[user], false).await;
                 conversation(USERS[user], pb::How::Leave);
                 (seen[user].is_member, seen[user].deleted) = (false, 0);
             }
             Step::Deny(user, is_on) => {
-                list(world, pb::List::Deny, group, (USERS[user], is_on)).await;
+                list(world, pb::List::Deny, group, USERS[user], is_on).await;
                 seen[user].is_denied = is_on;
             }
             Step::Delete(user) => {

@@ -198,7 +198,7 @@ async fn ordered(node: &dyn Node, uid: &str, rows: Vec<(ChannelKey, pb::Conversa
 pub async fn clear_unread(node: &dyn Node, request: ClearUnread) -> Result<Status, ApiError> {
     check_uid(&request.uid, UID_EMPTY)?;
     let channel = named(&request.uid, &request.channel_id, request.channel_type)?;
-    read_up_to(node, &request.uid, &channel, (0, None), pb::How::Change).await.map(|_| Status::OK)
+    read_up_to(node, &request.uid, &channel, 0, None, pb::How::Change).await.map(|_| Status::OK)
 }
 
 /// `POST /conversations/setUnread`: sets the number of unread messages, or the newest sequence that the user has seen. COMPAT: the number can only
@@ -206,7 +206,7 @@ pub async fn clear_unread(node: &dyn Node, request: ClearUnread) -> Result<Statu
 pub async fn set_unread(node: &dyn Node, request: SetUnread) -> Result<Status, ApiError> {
     check_uid(&request.uid, "UID cannot be empty")?;
     let channel = named(&request.uid, &request.channel_id, request.channel_type)?;
-    read_up_to(node, &request.uid, &channel, (request.unread, request.read_to_msg_seq), pb::How::Change).await.map(|_| Status::OK)
+    read_up_to(node, &request.uid, &channel, request.unread, request.read_to_msg_seq, pb::How::Change).await.map(|_| Status::OK)
 }
 
 /// `POST /conversations/delete`: hides the conversation until there is a newer message.
@@ -235,7 +235,7 @@ pub async fn read_own(
     unread: i64,
     seen: Option<u32>,
 ) -> Result<Option<u32>, ApiError> {
-    let Some(read) = read_up_to(node, uid, channel, (unread, seen), how_own(channel)).await? else { return Ok(None) };
+    let Some(read) = read_up_to(node, uid, channel, unread, seen, how_own(channel)).await? else { return Ok(None) };
     let head = pb::Query { of: Some(pb::query::Of::Head(head_of(uid, channel, read.max(*deleted)))) };
     let head = answers(node, vec![head]).await.map_err(|err| internal(INTERNAL, &err))?.pop().and_then(|answer| answer.head);
     Ok(Some(Position { read, deleted: *deleted }.unread(&head.unwrap_or_default())))
@@ -257,7 +257,8 @@ async fn read_up_to(
     node: &dyn Node,
     uid: &str,
     channel: &ChannelKey,
-    (unread, seen): (i64, Option<u32>),
+    unread: i64,
+    seen: Option<u32>,
     how: pb::How,
 ) -> Result<Option<u32>, ApiError> {
     let newest = u32::try_from(unread.max(0)).unwrap_or(u32::MAX);

@@ -40,7 +40,7 @@ struct Head {
 }
 
 impl Conn {
-    pub(super) fn new(stream: TcpStream, taken: Taken, (connections, timeouts): (IntGauge, Timeouts), silent: Silent) -> Self {
+    pub(super) fn new(stream: TcpStream, taken: Taken, connections: IntGauge, timeouts: Timeouts, silent: Silent) -> Self {
         connections.inc();
         Self {
             stream,

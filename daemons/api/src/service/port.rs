@@ -38,12 +38,13 @@ impl Port {
     /// Serves the port, with TLS if there are settings for it.
     pub(super) fn serve(
         port: proxy::Port,
-        (listener, secure): (&TcpListener, Option<&Arc<ServerConfig>>),
+        listener: &TcpListener,
+        secure: Option<&Arc<ServerConfig>>,
         router: Router,
         connections: IntGauge,
     ) -> std::io::Result<Self> {
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
-        let (serving, ending) = listen::serve(listener, secure.cloned(), router, (connections, port.timeouts()), stop.clone())?;
+        let (serving, ending) = listen::serve(listener, secure.cloned(), router, connections, port.timeouts(), stop.clone())?;
         tasks.spawn(async move {
             if let Err(err) = serving.await {
                 tracing::error!(%err, "http server ended");

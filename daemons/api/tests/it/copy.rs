@@ -41,7 +41,7 @@ impl Copy {
         let port = |port| {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let (router, connections) = (router(port, away.clone()), away.metrics.connections.clone());
-            let (serving, _) = listen::serve(&listener, None, router, (connections, port.timeouts()), CancellationToken::new()).unwrap();
+            let (serving, _) = listen::serve(&listener, None, router, connections, port.timeouts(), CancellationToken::new()).unwrap();
             tokio::spawn(serving);
             Api::new(format!("http://{}", listener.local_addr().unwrap())).unwrap()
         };

@@ -379,8 +379,7 @@ impl Group {
             (other.has, other.up) = (other.has.max(has.max(copied).unwrap_or(0)), other.up || up);
         }
         let others: Vec<Other> = others.into_values().collect();
-        let range = (log.purged().unwrap_or(0), log.flushed()?);
-        Some(Cut::of(*id, range, &others, |from| log.bytes_since(from)))
+        Some(Cut::of(*id, log.purged().unwrap_or(0), log.flushed()?, &others, |from| log.bytes_since(from)))
     }
 
     /// Purges the log up to `safe`, an index that [`Group::cut`] allows. Does nothing if that would remove fewer than `step_entries`

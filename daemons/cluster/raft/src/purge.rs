@@ -32,7 +32,7 @@ pub(crate) struct Cut {
 impl Cut {
     /// Calculates the limits of a log. `purged`: index up to which it is already purged; `flushed`: index up to which this node itself no longer
     /// needs it; `bytes`: returns the size of the entries from an index on.
-    pub(crate) fn of(group: GroupId, (purged, flushed): (u64, u64), others: &[Other], bytes: impl Fn(u64) -> u64) -> Self {
+    pub(crate) fn of(group: GroupId, purged: u64, flushed: u64, others: &[Other], bytes: impl Fn(u64) -> u64) -> Self {
         // A node that lacks purged entries needs a snapshot in any case.
         let served = |other: &&Other| other.has >= purged && other.has > 0;
         let needed = |up: bool| others.iter().filter(served).filter(|other| other.up || !up).map(|other| other.has).fold(flushed, u64::min);
@@ -64,7 +64,7 @@ mod tests {
     #[test]
     fn a_log_stays_for_nodes_that_are_up_and_a_while_for_others() {
         let cut = |others: &[Other]| {
-            let cut = Cut::of(GroupId(1), (100, 1_000), others, |from| (1_001 - from) * 10);
+            let cut = Cut::of(GroupId(1), 100, 1_000, others, |from| (1_001 - from) * 10);
             (cut.upto, cut.kept, cut.bytes)
         };
         assert_eq!(cut(&[]), (1_000, 1_000, 0));

@@ -68,7 +68,7 @@ fn look(db: &DataDb, request: &pb::ChannelsRequest, buckets: &Buckets, first: &m
                 // In places 0 and 1 (see `PLACES`) the key begins with the channel type, so the other rows of this type can be skipped.
                 return Ok(place == 2);
             }
-            first.offer((id, kind), id.len(), || Ok(fresh(db, bucket, place, key)?.map(|(_, id)| id)))
+            first.offer(id, kind, id.len(), || Ok(fresh(db, bucket, place, key)?.map(|(_, id)| id)))
         })?;
     }
     Ok(())

@@ -38,7 +38,7 @@ pub(super) fn rows(db: &DataDb, request: &pb::RowsRequest, buckets: &Buckets, li
     let keys = Keys { cf: Cf::Meta, table: &|bucket| keys::table(bucket, request.table()), lead: 2, tail: SUB_BYTES, time: SORTED_TIME };
     keys.walk(db, buckets, &request.prefix, &first.start.clone(), |_, key, value| {
         let (id, sub) = keys::row_decode(key).ok_or(StoreError::Shape { what: "row key" })?;
-        first.offer((id, sub), value.len(), || Ok(Some(value.to_vec())))
+        first.offer(id, sub, value.len(), || Ok(Some(value.to_vec())))
     })?;
     let row = |((id, sub), value)| pb::PutRow { key: Some(pb::RowKey { table: request.table, id, sub }), value };
     Ok(pb::RowsReply { more: first.bound.is_some(), rows: first.kept.into_iter().map(row).collect(), sorted: true })
@@ -65,7 +65,8 @@ impl<T> First<T> {
     /// Keeps an entry if it belongs to the answer. Returns `false` if the answer has no room for this entry or any later one.
     pub(super) fn offer(
         &mut self,
-        (id, sub): (&str, u32),
+        id: &str,
+        sub: u32,
         bytes: usize,
         entry: impl FnOnce() -> Result<Option<T>, Refusal>,
     ) -> Result<bool, Refusal> {

@@ -129,12 +129,12 @@ async fn serve_node(shared: Arc<Shared>, Greeted { hello, mut wire, from }: Gree
             tokio::select! {
                 biased;
                 () = stop.cancelled() => Ok(()),
-                ended = serve::run(&shared, (node, from.ip()), purpose, wire) => ended,
+                ended = serve::run(&shared, node, from.ip(), purpose, wire) => ended,
             }
         }
         Purpose::Copy => copy::answer(&shared, wire).await,
         Purpose::Tunnel => return tunnel::lead_on(&shared, &hello.target, wire),
-        _ => serve::run(&shared, (node, from.ip()), purpose, wire).await,
+        _ => serve::run(&shared, node, from.ip(), purpose, wire).await,
     };
     tracing::debug!(%node, %from, ?ended, "a connection of a node has ended");
 }

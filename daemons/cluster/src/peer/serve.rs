@@ -24,7 +24,7 @@ use super::secure::Wire;
 use crate::limits::{APPENDS_UNANSWERED, PEER_FRAME_BYTES_MAX, PEER_FRAMES_WAITING, PEER_SILENT_MAX};
 
 /// Answers a node until its connection ends. Requests in flight are then dropped.
-pub(super) async fn run(shared: &Arc<Shared>, (node, ip): (NodeId, IpAddr), purpose: Purpose, wire: Box<dyn Wire>) -> std::io::Result<()> {
+pub(super) async fn run(shared: &Arc<Shared>, node: NodeId, ip: IpAddr, purpose: Purpose, wire: Box<dyn Wire>) -> std::io::Result<()> {
     let (from, to) = tokio::io::split(wire);
     let (out, frames) = mpsc::channel(PEER_FRAMES_WAITING);
     let served = Served { shared, node, ip, out, appends: HashMap::new(), tasks: JoinSet::new() };
@@ -81,8 +81,7 @@ impl Served<'_> {
                     self.shared.hear_place(about, address.clone());
                 }
             }
-            let us = (self.shared.settings.node, unix_ms());
-            let news = self.shared.state.lock().hear(Instant::now(), us, self.node, said);
+            let news = self.shared.state.lock().hear(Instant::now(), self.shared.settings.node, unix_ms(), self.node, said);
             if news {
                 self.shared.processes.ring();
             }

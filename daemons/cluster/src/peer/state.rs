@@ -110,7 +110,7 @@ impl State {
     }
 
     /// Records a message of another node. `us`: this node; `unix_ms`: our clock. Returns whether its processes have changed.
-    pub fn hear(&mut self, now: Instant, (us, unix_ms): (NodeId, i64), node: NodeId, said: pb::State) -> bool {
+    pub fn hear(&mut self, now: Instant, us: NodeId, unix_ms: i64, node: NodeId, said: pb::State) -> bool {
         let number = said.heard.get(&u32::from(us.0)).copied().unwrap_or(0);
         let hears = self.said.iter().find(|(own, _)| *own == number).map(|(_, at)| *at);
         let before = self.others.get(&node);
@@ -181,9 +181,9 @@ mod tests {
         for _ in 0..3 {
             now += SECOND;
             let said = left.say(now, pb::State { unix_ms: 5_000, ..pb::State::default() });
-            right.hear(now, (two, 3_000), one, said);
+            right.hear(now, two, 3_000, one, said);
             let said = right.say(now, pb::State::default());
-            left.hear(now, (one, 0), two, said);
+            left.hear(now, one, 0, two, said);
         }
         assert_eq!(left.seen(now, two).silent, Some(Duration::ZERO));
         assert!(left.heard_since(now, began, SECOND) && !left.heard_since(now, now, SECOND));
@@ -197,7 +197,7 @@ mod tests {
         for _ in 0..5 {
             now += SECOND;
             let said = left.say(now, pb::State::default());
-            right.hear(now, (two, 0), one, said);
+            right.hear(now, two, 0, one, said);
             right.say(now, pb::State::default());
         }
         assert_eq!(left.seen(now, two).silent, Some(5 * SECOND));
@@ -213,7 +213,7 @@ mod tests {
         let last = before.say(now, pb::State::default()).number;
         let mut state = State::of_life(9 << 40);
         state.say(now, pb::State::default());
-        state.hear(now, (us, 0), node, pb::State { heard: [(1, last)].into(), ..pb::State::default() });
+        state.hear(now, us, 0, node, pb::State { heard: [(1, last)].into(), ..pb::State::default() });
         assert!(!state.heard_since(now, now - SECOND, SECOND));
     }
 
@@ -231,7 +231,7 @@ mod tests {
             table.instances.iter().map(|row| row.incarnation).collect::<Vec<_>>()
         };
         let mut hear = |said: pb::State| {
-            let news = state.hear(now, (NodeId(1), 0), node, said);
+            let news = state.hear(now, NodeId(1), 0, node, said);
             let said = state.seen(now, node).said.unwrap();
             (news, said.losses, said.begins, lives(&state))
         };
@@ -256,7 +256,7 @@ mod tests {
             let mut hear = |at_s: u32, life: usize, number, begins, back_within_ms| {
                 let now = began + at_s * SECOND;
                 let said = pb::State { life: lives[life], number, begins, back_within_ms, ..pb::State::default() };
-                state.hear(now, (NodeId(1), 0), node, said);
+                state.hear(now, NodeId(1), 0, node, said);
                 state.seen(now, node).resumes
             };
             assert_eq!([hear(0, 0, 1, true, 0), hear(1, 0, 9, false, 9_000)], [None, None], "it was not known before");

@@ -49,7 +49,7 @@ pub struct NodesService {
 impl NodesService {
     /// Creates the service. With `links` it also starts the steward, which runs in `tasks` until `stop`.
     #[must_use]
-    pub fn start(nodes: Nodes, links: Option<Links>, peers: &Peers, (tasks, stop): (&TaskTracker, &CancellationToken)) -> Self {
+    pub fn start(nodes: Nodes, links: Option<Links>, peers: &Peers, tasks: &TaskTracker, stop: &CancellationToken) -> Self {
         let steward = links.map(|links| Steward::new(nodes.clone(), links, peers.clone()));
         if let Some(steward) = steward.clone() {
             tasks.spawn(steward.run(stop.clone()));
@@ -149,7 +149,7 @@ impl NodesService {
                 let (cuts, waits) = (cuts(member, &seen, us), [waits(&seen), elsewhere.into_iter().collect()].concat());
                 let unlike = self.unlike(member.id, home);
                 let state =
-                    pb::NodeState { unlike, no_clients, ..state(member, unasked, (&seen, [cuts.clone(), waits.clone()].concat()), &ours) };
+                    pb::NodeState { unlike, no_clients, ..state(member, unasked, &seen, [cuts.clone(), waits.clone()].concat(), &ours) };
                 troubles.extend(outlook::troubles(&state, home.0.into(), &cuts, &waits));
                 (state, known)
             })

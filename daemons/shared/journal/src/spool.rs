@@ -129,7 +129,7 @@ pub struct Spool {
 
 impl Spool {
     /// Creates the line for an event of a node and an endpoint. `incarnation` is that of this process.
-    pub fn new(cluster: ClusterData, endpoint: &str, (event, node): (&str, NodeId), incarnation: Incarnation) -> Self {
+    pub fn new(cluster: ClusterData, endpoint: &str, event: &str, node: NodeId, incarnation: Incarnation) -> Self {
         let (line, writer) = (format!("{endpoint}/{event}/{node}"), incarnation << 32);
         Self { cluster, line, writer, written: AtomicU64::new(0), newest_ms: Mutex::default() }
     }

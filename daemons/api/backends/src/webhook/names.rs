@@ -22,7 +22,7 @@ pub(super) async fn settle(cluster: ClusterData, followers: Followers, me: Me, e
     let names = endpoints.iter().map(|endpoint| endpoint.name.clone()).filter(|name| name != DEFAULT_ENDPOINT).collect();
     let unwanted = unwanted(&endpoints);
     let mut backoff = Backoff::default();
-    while let Err(err) = forget_others(&cluster, &followers, me, (&names, &unwanted)).await {
+    while let Err(err) = forget_others(&cluster, &followers, me, &names, &unwanted).await {
         tracing::debug!(%err, "cannot delete the data of removed endpoints yet");
         tokio::time::sleep(backoff.pause()).await;
     }
@@ -41,7 +41,8 @@ async fn forget_others(
     cluster: &ClusterData,
     followers: &Followers,
     me: Me,
-    (names, unwanted): (&BTreeSet<String>, &[(&str, &str)]),
+    names: &BTreeSet<String>,
+    unwanted: &[(&str, &str)],
 ) -> Result<(), CallError> {
     let key = pb::RowKey { table: pb::Table::System.into(), id: format!("webhooks/{}", me.node), sub: 0 };
     let answers = cluster.lookup(vec![pb::Query { of: Some(pb::query::Of::Row(key.clone())) }]).await?;
@@ -54,12 +55,12 @@ async fn forget_others(
         followers.remove(&consumer(name)).await?;
         followers.remove(&replay(name)).await?;
         for event in NOTICES {
-            Spool::new(cluster.clone(), name, (event, me.node), me.incarnation).clear().await?;
+            Spool::new(cluster.clone(), name, event, me.node, me.incarnation).clear().await?;
         }
         tracing::info!(endpoint = name, "the endpoint is not configured any more: its waiting events are deleted");
     }
     for (endpoint, event) in unwanted {
-        Spool::new(cluster.clone(), endpoint, (event, me.node), me.incarnation).clear().await?;
+        Spool::new(cluster.clone(), endpoint, event, me.node, me.incarnation).clear().await?;
     }
     if known == *names {
         return Ok(());

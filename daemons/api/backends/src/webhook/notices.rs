@@ -135,7 +135,7 @@ impl Queues {
             let told = Rules::Offline { compress_above: config.compress_above, node: me.node, types, batch };
             for (event, incoming, rules) in [(MSG_OFFLINE, offline, told), (USER_ONLINE_STATUS, online, Rules::Online)] {
                 let Some(incoming) = incoming else { continue };
-                let spool = Spool::new(cluster.clone(), endpoint.name(), (event, me.node), me.incarnation);
+                let spool = Spool::new(cluster.clone(), endpoint.name(), event, me.node, me.incarnation);
                 let store = Arc::new(Kept::new(spool, cluster.clone()));
                 let mut queue =
                     NoticeQueue::new((event, rules, config.refusals_max), incoming, store, Arc::clone(endpoint), metrics.clone());

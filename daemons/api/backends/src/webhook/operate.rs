@@ -69,7 +69,7 @@ impl RunningWebhooks {
                 let consumer = Notify::new(Arc::clone(&endpoint), None, parts.metrics.clone());
                 live.start(consumer, parts.terms(&endpoint), &scope)
             });
-            let unfinished = replay.map(|left| again(&parts, &endpoint, (left, 0), &scope));
+            let unfinished = replay.map(|left| again(&parts, &endpoint, left, 0, &scope));
             let replay = Replay::new(parts.followers.clone(), &consumer(endpoint.name()), unfinished);
             Running { endpoint, live, replay }
         };
@@ -110,7 +110,7 @@ impl RunningWebhooks {
             if !wanted {
                 continue;
             }
-            let spool = Spool::new(self.parts.cluster.clone(), endpoint.name(), (event, me.node), me.incarnation);
+            let spool = Spool::new(self.parts.cluster.clone(), endpoint.name(), event, me.node, me.incarnation);
             let oldest = spool.oldest(SAMPLE_ROWS).await?;
             let count = |items: usize| u64::try_from(items).unwrap_or(0);
             let seen: u64 = oldest.rows.iter().map(|row| row.items.as_ref().map_or(1, |items| count(items.len()))).sum();
@@ -161,7 +161,7 @@ impl RunningWebhooks {
 }
 
 /// Starts a replay, which sends stored messages once more.
-fn again(parts: &Parts, endpoint: &Arc<Endpoint>, (registered, from_ms): (Registered, u64), scope: &Scope) -> Following {
+fn again(parts: &Parts, endpoint: &Arc<Endpoint>, registered: Registered, from_ms: u64, scope: &Scope) -> Following {
     let mark = format!("{from_ms}/{}", now_ms());
     let consumer = Notify::new(Arc::clone(endpoint), Some(mark), parts.metrics.clone());
     registered.start(consumer, parts.terms_again(endpoint), scope)
@@ -224,7 +224,7 @@ impl Endpoints for RunningWebhooks {
         for (event, wanted) in [(MSG_OFFLINE, *offline), (USER_ONLINE_STATUS, *online)] {
             if wanted {
                 let me = self.parts.me;
-                Spool::new(self.parts.cluster.clone(), name, (event, me.node), me.incarnation).clear().await?;
+                Spool::new(self.parts.cluster.clone(), name, event, me.node, me.incarnation).clear().await?;
             }
         }
         running.endpoint.skip_notices();
@@ -240,7 +240,7 @@ impl Endpoints for RunningWebhooks {
         if running.live.is_none() {
             return Err(refused(NO_MESSAGES));
         }
-        let start = |registered, from_ms| again(&self.parts, &running.endpoint, (registered, from_ms), &self.scope);
+        let start = |registered, from_ms| again(&self.parts, &running.endpoint, registered, from_ms, &self.scope);
         let from_ms = running.replay.begin(from_ms, start).await?;
         tracing::info!(endpoint = name, from_ms, "messages are sent once more");
         Ok(pb::ReplayReply { from_ms })

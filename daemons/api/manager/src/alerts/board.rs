@@ -47,7 +47,7 @@ pub(super) struct News {
 
 impl Trouble {
     /// Creates a problem that no receiver was told of.
-    pub(super) fn of(found: Problem, (since_ms, seen_ms): (i64, i64)) -> Self {
+    pub(super) fn of(found: Problem, since_ms: i64, seen_ms: i64) -> Self {
         Self { found, since_ms, seen_ms, ..Self::default() }
     }
 
@@ -129,7 +129,7 @@ impl Board {
                 }
                 known.seen(found, now_ms);
             } else {
-                self.troubles.push(Trouble::of(found, (now_ms, now_ms)));
+                self.troubles.push(Trouble::of(found, now_ms, now_ms));
                 changed = true;
             }
         }

@@ -31,7 +31,7 @@ pub(super) struct Problem {
 }
 
 /// Returns all problems that the serving node `us` knows. If the supervisor has given no status, that is the only problem returned.
-pub(super) fn found(t: Lang, us: NodeId, (status, nodes): (Option<&Snapshot>, Option<&NodesReply>), sample: &Sample) -> Vec<Problem> {
+pub(super) fn found(t: Lang, us: NodeId, status: Option<&Snapshot>, nodes: Option<&NodesReply>, sample: &Sample) -> Vec<Problem> {
     let node = us.0;
     let Some(status) = status else {
         let (title, text) = (t.supervisor_silent().to_owned(), t.supervisor_silent_text().to_owned());
@@ -109,7 +109,7 @@ mod tests {
         let failed = one("worker.push@0", State::Backoff, "signal 9; next try in 3.0 s");
         let victim = one("plugin-host@0", State::Degraded, "what it needs is away: worker.channel@0 is down");
         let status = Snapshot { admitted: true, instances: vec![victim, failed, stopped], ..Snapshot::default() };
-        let found = found(Lang::English, US, (Some(&status), None), &Sample::default());
+        let found = found(Lang::English, US, Some(&status), None, &Sample::default());
         let told: Vec<_> = found.iter().map(|one| (one.key.as_str(), one.title.as_str(), one.text.as_str())).collect();
         assert_eq!(
             told,
@@ -135,14 +135,14 @@ mod tests {
         let status = |own: Option<InstanceStatus>| Snapshot { admitted: true, instances: own.into_iter().collect(), ..Snapshot::default() };
         let keys = |us, status: &Snapshot| {
             let reply = NodesReply { node: us, home: us, troubles: vec![crashing(1)], ..NodesReply::default() };
-            let found = found(Lang::English, NodeId(u16::try_from(us).unwrap()), (Some(status), Some(&reply)), &Sample::default());
+            let found = found(Lang::English, NodeId(u16::try_from(us).unwrap()), Some(status), Some(&reply), &Sample::default());
             found.into_iter().map(|one| (one.node, one.key)).collect::<Vec<_>>()
         };
         let looping = InstanceStatus { crash_loop: true, ..one("gateway@0", State::Backoff, "signal 9") };
         let same = vec![(1, "process gateway@0".to_owned())];
         assert_eq!((keys(1, &status(Some(looping))), keys(2, &status(None))), (same.clone(), same));
         let open = Sample::default().with_open_logins();
-        let shared = |us| found(Lang::English, NodeId(us), (Some(&status(None)), None), &open);
+        let shared = |us| found(Lang::English, NodeId(us), Some(&status(None)), None, &open);
         assert_eq!((shared(1), shared(1)[0].node), (shared(2), 0), "all nodes have the same settings");
         let lost = NodesReply { no_majority: true, nothing_stored: "nodes 2 and 3 are away".into(), ..NodesReply::default() };
         assert_eq!(without_majority(Lang::English, US, &lost).unwrap().text, "nodes 2 and 3 are away");
@@ -152,15 +152,15 @@ mod tests {
     #[test]
     fn what_a_line_of_the_configuration_says_stays_here() {
         let status = Snapshot { admitted: true, config_refused: "webhook.httpAddr = \"secret\"".into(), ..Snapshot::default() };
-        let found = found(Lang::English, US, (Some(&status), None), &Sample::default());
+        let found = found(Lang::English, US, Some(&status), None, &Sample::default());
         assert_eq!((found[0].title.as_str(), found[0].text.as_str()), ("The configuration file is refused", ""));
     }
 
     #[test]
     fn a_plugin_is_told_with_its_reason_and_events_with_the_time_for_which_they_wait() {
         let status = Snapshot { admitted: true, ..Snapshot::default() };
-        let sample = Sample::default().with_troubles(100_000_000, ("crm", 7_200), ("wk.plugin.filter", "it ended with code 3"));
-        let found = found(Lang::English, US, (Some(&status), None), &sample);
+        let sample = Sample::default().with_troubles(100_000_000, "crm", 7_200, "wk.plugin.filter", "it ended with code 3");
+        let found = found(Lang::English, US, Some(&status), None, &sample);
         let told: Vec<_> = found.iter().map(|one| (one.key.as_str(), one.since_ms, one.text.as_str())).collect();
         assert_eq!((told[0].0, told[0].1), ("webhook crm", 92_800_000));
         assert_eq!(told[1], ("plugin wk.plugin.filter", 0, "it ended with code 3"));
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn a_silent_supervisor_is_told_alone() {
         assert_eq!(
-            found(Lang::Chinese, US, (None, None), &Sample::default()).iter().map(|one| one.key.as_str()).collect::<Vec<_>>(),
+            found(Lang::Chinese, US, None, None, &Sample::default()).iter().map(|one| one.key.as_str()).collect::<Vec<_>>(),
             ["supervisor"]
         );
     }

@@ -132,7 +132,7 @@ mod tests {
             href: "/web/processes/a".into(),
             ..Problem::default()
         };
-        Trouble::of(found, (NOON, NOON + 600_000))
+        Trouble::of(found, NOON, NOON + 600_000)
     }
 
     #[test]
@@ -165,7 +165,7 @@ mod tests {
         let api = trouble("api@0", "");
         assert_eq!(ended(vec![api.clone()]), "WuKongIM node 1001: Solved: api@0 works again, 10 min");
         let away = Problem { key: "node".into(), node: 3, title: "Node 3 is away".into(), ..Problem::default() };
-        let away = Trouble::of(away, (NOON, NOON + 300_000));
+        let away = Trouble::of(away, NOON, NOON + 300_000);
         assert_eq!(ended(vec![away, api]), "WuKongIM node 1001: Solved: node 3 is back, 5 min, and 1 more");
     }
 

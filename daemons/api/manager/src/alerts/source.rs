@@ -38,7 +38,7 @@ impl Source {
                 if status.is_some_and(|status| status.overall == "stopping") {
                     return None;
                 }
-                let found = found(t, pages.config.node, (status, nodes), &seen.sample);
+                let found = found(t, pages.config.node, status, nodes, &seen.sample);
                 // Until the cluster daemon has answered once, the problems of other nodes are unknown.
                 Some(Look { found, whole: status.is_some() && nodes.is_some() })
             }

@@ -77,7 +77,7 @@ fn is_first_start(event: &Event) -> bool {
 mod tests {
     use super::*;
 
-    fn event(wall_ms: i64, (from, to): (&str, &str), cause: &str) -> Event {
+    fn event(wall_ms: i64, from: &str, to: &str, cause: &str) -> Event {
         let from = from.into();
         let to = to.into();
         let cause = cause.into();
@@ -87,15 +87,15 @@ mod tests {
     #[test]
     fn a_pause_lasts_until_the_next_generation_works() {
         let events = [
-            event(10, ("down", "spawning"), "start"),
-            event(11, ("spawning", "waiting"), "dependency"),
-            event(12, ("waiting", "ready"), "serving"),
-            event(20, ("ready", "degraded"), "dependency"),
-            event(21, ("degraded", "ready"), "serving"),
-            event(30, ("ready", "backoff"), "signal"),
-            event(31, ("backoff", "spawning"), "start"),
-            event(35, ("spawning", "ready"), "serving"),
-            event(90, ("ready", "draining"), "restart"),
+            event(10, "down", "spawning", "start"),
+            event(11, "spawning", "waiting", "dependency"),
+            event(12, "waiting", "ready", "serving"),
+            event(20, "ready", "degraded", "dependency"),
+            event(21, "degraded", "ready", "serving"),
+            event(30, "ready", "backoff", "signal"),
+            event(31, "backoff", "spawning", "start"),
+            event(35, "spawning", "ready", "serving"),
+            event(90, "ready", "draining", "restart"),
         ];
         let lives = lives(&events);
         let life = &lives["api@0"];
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn a_row_of_crashes_has_a_beginning() {
-        let crash = |at| [event(at, ("ready", "backoff"), "exit"), event(at + 5, ("backoff", "ready"), "serving")];
+        let crash = |at| [event(at, "ready", "backoff", "exit"), event(at + 5, "backoff", "ready", "serving")];
         let events: Vec<_> = [1, 1_000_000, 1_100_000, 1_300_000].into_iter().flat_map(crash).collect();
         assert_eq!(lives(&events)["api@0"].crashes(), Some((1_000_000, 3)));
         assert_eq!(Life::default().crashes(), None);

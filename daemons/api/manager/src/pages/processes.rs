@@ -214,7 +214,7 @@ async fn show(pages: &Pages, visit: &Visit, headers: &HeaderMap, wanted: &str) -
         others: seen.nodes.as_deref().map(|nodes| elsewhere(t, nodes)).unwrap_or_default(),
         runs,
         heading,
-        rows: table(pages, visit, &status, name, (&lives, &axis)),
+        rows: table(pages, visit, &status, name, &lives, &axis),
         up: up(t, status.up_ms),
         chosen: !wanted.is_empty(),
         detail,
@@ -264,7 +264,7 @@ async fn rolls(pages: &Pages, mut control: Supervisor, own: Option<String>, stat
     }
 }
 
-fn table(pages: &Pages, visit: &Visit, status: &Snapshot, selected: &str, (lives, axis): (&BTreeMap<String, Life>, &Axis)) -> Vec<Row> {
+fn table(pages: &Pages, visit: &Visit, status: &Snapshot, selected: &str, lives: &BTreeMap<String, Life>, axis: &Axis) -> Vec<Row> {
     let t = visit.t;
     let busy = pages.control.busy(&status.instances);
     let rows = status.instances.iter().zip(busy).enumerate().map(|(at, (one, busy))| {

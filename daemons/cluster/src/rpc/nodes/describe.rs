@@ -51,7 +51,7 @@ pub(super) fn gets_nothing(id: NodeId, seen: &Seen, home: &Seen) -> bool {
 
 /// Description of a member for operators. `unasked`: number of groups in which the node should vote but does not yet; `waits_for`: problems that keep
 /// it from working; `ours`: state of this node.
-pub(super) fn state(member: &Member, unasked: usize, (seen, mut waits_for): (&Seen, Vec<String>), ours: &State) -> pb::NodeState {
+pub(super) fn state(member: &Member, unasked: usize, seen: &Seen, mut waits_for: Vec<String>, ours: &State) -> pb::NodeState {
     let said = seen.said.clone().unwrap_or_default();
     let applied = |group: usize| said.applied.get(group).copied().unwrap_or(0);
     let used: Vec<(usize, u64)> = ours.applied.iter().copied().enumerate().filter(|(_, last)| *last > 0).collect();
@@ -102,7 +102,7 @@ mod tests {
         let ours = State { applied: vec![10, 20, 0, 30], state_bytes: 5 << 30, ..State::default() };
         let seen = |said: State| Seen { said: Some(said), silent: Some(Duration::from_millis(80)), ..Seen::default() };
         let of = |member: &Member, unasked, seen: &Seen| {
-            state(member, unasked, (seen, [cuts(member, seen, NodeId(1)), waits(seen)].concat()), &ours)
+            state(member, unasked, seen, [cuts(member, seen, NodeId(1)), waits(seen)].concat(), &ours)
         };
         let half = of(&member, 0, &seen(State { applied: vec![10, 15], version: "1".into(), state_bytes: 2 << 30, ..State::default() }));
         assert_eq!((half.behind, half.groups_missing, half.groups, half.silent_ms), (35, 1, 3, Some(80)));

@@ -7,7 +7,7 @@ use crate::problem::Problem;
 use crate::schema::{AlertKind, AlertReceiver, Config};
 
 pub(super) fn check(config: &Config, given: &Given, problems: &mut Vec<Problem>) {
-    each("alerts.receivers", &config.alerts.receivers, faults, (given, problems));
+    each("alerts.receivers", &config.alerts.receivers, faults, given, problems);
 }
 
 fn faults<'a>(receiver: &'a AlertReceiver, before: &[AlertReceiver]) -> Vec<Fault<'a>> {

@@ -17,7 +17,7 @@ const LIST: &str = "webhook.endpoints";
 pub(super) type Fault<'a> = (&'static str, &'a str, String);
 
 pub(super) fn check(config: &Config, given: &Given, problems: &mut Vec<Problem>) {
-    each(LIST, &config.webhook.endpoints, faults, (given, problems));
+    each(LIST, &config.webhook.endpoints, faults, given, problems);
 }
 
 /// Adds the problems of the items of a list. `faults` gets an item and the items before it.
@@ -25,7 +25,8 @@ pub(super) fn each<T>(
     list: &str,
     items: &[T],
     faults: for<'a> fn(&'a T, &[T]) -> Vec<Fault<'a>>,
-    (given, problems): (&Given, &mut Vec<Problem>),
+    given: &Given,
+    problems: &mut Vec<Problem>,
 ) {
     let mut refuse = |key: String, value: &str, allowed: String, place: Option<&String>| {
         let (value, place) = (value.to_owned(), place.cloned().unwrap_or_else(|| "default".to_owned()));

@@ -101,16 +101,16 @@ impl Feed {
 ///
 /// The watch reconnects by itself, and keeps the last table until then. Must be called inside a tokio runtime.
 pub fn watch(node_sock: impl Into<PathBuf>, instance: &str, incarnation: Incarnation) -> TableWatch {
-    start(node_sock.into(), instance, (incarnation, 0), Elsewhere::Nothing)
+    start(node_sock.into(), instance, incarnation, 0, Elsewhere::Nothing)
 }
 
 /// Like [`watch`], for a node of a cluster. The table also has the relevant processes of other nodes.
 /// `began_in` is for a gateway: the number of times that the cluster had dropped this node's sessions when the gateway started.
 pub fn watch_among(node_sock: impl Into<PathBuf>, instance: &str, incarnation: Incarnation, began_in: u64) -> TableWatch {
-    start(node_sock.into(), instance, (incarnation, began_in), Elsewhere::Unheard)
+    start(node_sock.into(), instance, incarnation, began_in, Elsewhere::Unheard)
 }
 
-fn start(node_sock: PathBuf, instance: &str, (incarnation, began_in): (Incarnation, u64), elsewhere: Elsewhere) -> TableWatch {
+fn start(node_sock: PathBuf, instance: &str, incarnation: Incarnation, began_in: u64, elsewhere: Elsewhere) -> TableWatch {
     let alone = matches!(elsewhere, Elsewhere::Nothing);
     let (sender, table) = channel::channel(Arc::new(Table::default()));
     let epochs = Arc::new(Epochs::default());

@@ -128,7 +128,7 @@ impl Batch {
     }
 
     /// Handles a failure of the only unit. Returns the unit and its number of attempts if the unit is at fault.
-    pub(super) fn judge(&mut self, failure: &Failure, (requests, refusals_max): (Requests, u32), now: Instant) -> Option<(Unit, u32)> {
+    pub(super) fn judge(&mut self, failure: &Failure, requests: Requests, refusals_max: u32, now: Instant) -> Option<(Unit, u32)> {
         let suspect = self.suspect.get_or_insert_with(|| Suspect::new(refusals_max, now));
         match suspect.failed(failure, requests, now) {
             Verdict::Again(pause) => {
@@ -193,7 +193,7 @@ mod tests {
                 }
             }
             assert_eq!((taken, numbers(&batch.others())), ((1..bad).collect(), (bad + 1..=9).collect()));
-            assert!(batch.judge(&refused, (Requests::default(), 3), now).is_none() && batch.is_suspect() && batch.resume_at() == Some(now));
+            assert!(batch.judge(&refused, Requests::default(), 3, now).is_none() && batch.is_suspect() && batch.resume_at() == Some(now));
         }
     }
 

@@ -147,11 +147,11 @@ impl Rules {
     ///
     /// Normally the candidates are the first unit of each key that is not in `busy`. If `any` is set, all units are candidates in two of every three
     /// rounds. Each `round` picks a different candidate.
-    pub(super) fn probe(queue: &mut VecDeque<Notice>, busy: &HashSet<u64>, (any, round): (bool, usize)) -> Option<(Unit, usize)> {
+    pub(super) fn probe(queue: &mut VecDeque<Notice>, busy: &HashSet<u64>, any: bool, round: usize) -> Option<(Unit, usize)> {
         let mut seen = busy.clone();
         let first: Vec<_> = queue.iter().enumerate().filter(|(_, notice)| seen.insert(notice.key)).collect();
         // A channel with many refused units must not take all probes from the others.
-        let all = if any && (first.is_empty() || round % 3 > 0) { queue.iter().enumerate().collect() } else { first };
+        let all = if any && (first.is_empty() || !round.is_multiple_of(3)) { queue.iter().enumerate().collect() } else { first };
         let turn = if any { round / 3 + round % 3 } else { round - round / 3 };
         // Every third probe is the newest unit: it may be of a new kind, which the endpoint accepts.
         let at = if round % 3 == 2 { all.last() } else { all.get(turn % all.len().max(1)) };
@@ -392,7 +392,7 @@ mod tests {
         let Next::Units(units) = RULES.next(&mut queue, now, HashSet::from([7])) else { unreachable!("others are free") };
         assert_eq!(id(&units), [3]);
         let mut probe = |any, round| {
-            let (unit, before) = Rules::probe(&mut queue, &HashSet::from([7]), (any, round)).expect("a unit");
+            let (unit, before) = Rules::probe(&mut queue, &HashSet::from([7]), any, round).expect("a unit");
             (id(&[unit]), before)
         };
         assert_eq!([probe(false, 1), probe(true, 1), probe(true, 2)], [(vec![5], 0), (vec![2], 1), (vec![4], 0)]);

@@ -288,7 +288,7 @@ impl NoticeQueue {
             return Next::Wait(self.probe_at);
         }
         let any = self.batches.values().any(|batch| batch.needs_others(now));
-        let Some((unit, before)) = Rules::probe(&mut self.queue, &busy, (any, self.probes)) else { return Next::Empty };
+        let Some((unit, before)) = Rules::probe(&mut self.queue, &busy, any, self.probes) else { return Next::Empty };
         self.probe = Some((self.last_batch, before));
         Next::Units(vec![unit])
     }
@@ -357,7 +357,7 @@ impl NoticeQueue {
                 let expired = batch.expired(now_ms().saturating_sub(millis(SPOOL_AGE_MAX)), now);
                 self.metrics.webhook_lost.inc_by(notices(&expired));
                 if is_alone && expired.is_empty() {
-                    return self.failed_alone((at, batch), &failure, Requests { taken, ..self.requests });
+                    return self.failed_alone(at, batch, &failure, Requests { taken, ..self.requests });
                 }
                 self.done(expired);
             }
@@ -381,7 +381,7 @@ impl NoticeQueue {
 
     /// Handles a unit that failed when it was sent alone. It stays in its batch and blocks later notices with its key. If another unit had already
     /// failed alone and nothing was accepted since, this one goes back to the queue.
-    fn failed_alone(&mut self, (at, mut batch): (u64, Batch), failure: &Failure, requests: Requests) {
+    fn failed_alone(&mut self, at: u64, mut batch: Batch, failure: &Failure, requests: Requests) {
         let now = Instant::now();
         let before = self.probe.take_if(|(number, _)| *number == at).map_or(0, |(_, before)| before);
         let others_fail = self.is_unsure();
@@ -395,7 +395,7 @@ impl NoticeQueue {
             return;
         }
         self.give_back(batch.others(), 0);
-        match batch.judge(failure, (requests, self.refusals_max), now) {
+        match batch.judge(failure, requests, self.refusals_max, now) {
             None => {
                 if batch.needs_others(now) {
                     self.probe_at = now;

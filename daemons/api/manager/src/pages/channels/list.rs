@@ -72,7 +72,7 @@ struct Row {
 pub(super) async fn show(State(pages): State<Pages>, v: Visit) -> Response {
     let (asked, t) = (Asked::of(&v), Words(v.t));
     let (q, kind) = (asked.get("q").trim(), asked.get("type").parse().unwrap_or(0));
-    let found = match timeout(PAGE_DEADLINE, find(&pages, (q, kind), asked.get("after"), !asked.get("demo").is_empty())).await {
+    let found = match timeout(PAGE_DEADLINE, find(&pages, q, kind, asked.get("after"), !asked.get("demo").is_empty())).await {
         Ok(Ok(rows)) => Listing::Rows(rows),
         Ok(Err(NodeError::OlderCluster)) => Listing::Old,
         Ok(Err(err)) => {
@@ -90,7 +90,7 @@ pub(super) async fn show(State(pages): State<Pages>, v: Visit) -> Response {
 }
 
 /// Reads a page of the list. `demo`: includes the channels of the chat demo, which would fill the first pages.
-async fn find(pages: &Pages, (q, kind): (&str, u8), after: &str, demo: bool) -> Result<Rows, NodeError> {
+async fn find(pages: &Pages, q: &str, kind: u8, after: &str, demo: bool) -> Result<Rows, NodeError> {
     let request = pb::ChannelsRequest {
         after: unhex(after),
         limit: ROWS,

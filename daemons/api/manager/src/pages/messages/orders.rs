@@ -39,7 +39,7 @@ pub(super) async fn delete(State(pages): State<Pages>, order: Order) -> Response
     let id = order.field("message");
     let kind: u8 = order.field("kind").parse().unwrap_or(0);
     let Ok(message_id) = id.parse() else { return order.back(&t.message_not_deleted(id)) };
-    let action = action(&pages, message_id, (kind, channel)).await;
+    let action = action(&pages, message_id, kind, channel).await;
     let pair = person_parts(channel).filter(|_| kind == ChannelType::PERSON.0);
     let (login_uid, channel_id) = pair.unwrap_or(("", channel));
     let request = DeleteMessages {
@@ -64,7 +64,7 @@ pub(super) async fn delete(State(pages): State<Pages>, order: Order) -> Response
 }
 
 /// Describes the deletion for the ledger. Call this before deleting, because it reads the sender from the message.
-async fn action(pages: &Pages, message_id: i64, (kind, channel): (u8, &str)) -> Action {
+async fn action(pages: &Pages, message_id: i64, kind: u8, channel: &str) -> Action {
     let (id, place) = (message_id.to_string(), Channel { id: channel.to_owned(), r#type: kind });
     let asked = Asked { channel: channel.to_owned(), kind: kind.to_string(), ..Asked::default() };
     match timeout(PAGE_DEADLINE, find(pages, &id, Some(AskedId::exact(message_id)), &asked)).await {

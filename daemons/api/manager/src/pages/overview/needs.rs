@@ -58,26 +58,27 @@ pub fn needs(t: Lang, status: Option<&Snapshot>, sample: &Sample, nodes: Option<
     }
     needs.extend(status.into_iter().flat_map(|status| of_settings(t, status)));
     if sample.open_logins {
-        needs.push(settings(t, ("logins", false), t.open_logins().into(), t.open_logins_text().into()));
+        needs.push(settings(t, "logins", false, t.open_logins().into(), t.open_logins_text().into()));
     }
     needs.extend(of_disk(t, sample));
     needs.extend(backup::needed(t, sample));
     for hook in &sample.webhooks {
         if hook.lag_s >= LAG_S {
             let waited = t.span(u64::try_from(hook.lag_s).unwrap_or(0) * 1000);
-            needs.push(extension(t, ("webhook", &hook.name), t.backend_waits(&hook.name, waited), t.backend_waits_text().into()));
+            needs.push(extension(t, "webhook", &hook.name, t.backend_waits(&hook.name, waited), t.backend_waits_text().into()));
         }
         if hook.dead > 0 {
             needs.push(extension(
                 t,
-                ("dead letters", &hook.name),
+                "dead letters",
+                &hook.name,
                 t.backend_never_took(&hook.name, t.count(hook.dead.unsigned_abs())),
                 t.backend_never_took_text().into(),
             ));
         }
     }
     needs.extend(sample.undecided.iter().map(|one| backend(t, *one)));
-    let fails = |Plugin { name, error }: &Plugin| extension(t, ("plugin", name), t.plugin_fails(name), t.quoted(error));
+    let fails = |Plugin { name, error }: &Plugin| extension(t, "plugin", name, t.plugin_fails(name), t.quoted(error));
     needs.extend(sample.plugins.iter().map(fails));
     needs.sort_by_key(|need| !need.now);
     needs
@@ -115,9 +116,9 @@ fn of_process(t: Lang, one: &InstanceStatus, life: Option<&Life>, now_ms: i64) -
 
 fn of_settings(t: Lang, status: &Snapshot) -> Vec<Need> {
     let refused = (!status.config_refused.is_empty())
-        .then(|| settings(t, ("configuration", true), t.config_refused().into(), status.config_refused.clone()));
+        .then(|| settings(t, "configuration", true, t.config_refused().into(), status.config_refused.clone()));
     let waiting =
-        (!status.waiting_keys.is_empty()).then(|| settings(t, ("settings", false), t.keys_wait().into(), status.waiting_keys.join(", ")));
+        (!status.waiting_keys.is_empty()).then(|| settings(t, "settings", false, t.keys_wait().into(), status.waiting_keys.join(", ")));
     refused.into_iter().chain(waiting).collect()
 }
 
@@ -136,12 +137,12 @@ fn of_disk(t: Lang, sample: &Sample) -> Option<Need> {
     Some(need(false, t.disk_full_in(t.span(full_in)), free))
 }
 
-fn settings(t: Lang, (key, now): (&str, bool), title: String, text: String) -> Need {
+fn settings(t: Lang, key: &str, now: bool, title: String, text: String) -> Need {
     Need { key: key.to_owned(), node: 0, now, title, text, href: path(&["settings"]), link: t.see_settings() }
 }
 
 /// Creates a task that links to the page of a webhook or plugin.
-fn extension(t: Lang, (what, name): (&str, &str), title: String, text: String) -> Need {
+fn extension(t: Lang, what: &str, name: &str, title: String, text: String) -> Need {
     let href = path(&["extensions", if what == "plugin" { "plugins" } else { "webhooks" }, name]);
     Need { key: format!("{what} {name}"), node: 0, now: false, title, text, href, link: t.see_why() }
 }

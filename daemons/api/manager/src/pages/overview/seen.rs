@@ -119,7 +119,7 @@ impl Sample {
 
     /// Adds a webhook with waiting events, and a failing plugin.
     #[cfg(test)]
-    pub(crate) fn with_troubles(self, now_ms: i64, (hook, lag_s): (&str, i64), (plugin, error): (&str, &str)) -> Self {
+    pub(crate) fn with_troubles(self, now_ms: i64, hook: &str, lag_s: i64, plugin: &str, error: &str) -> Self {
         let webhooks = vec![Hook { name: hook.to_owned(), lag_s, dead: 0 }];
         Self { now_ms, webhooks, plugins: vec![Plugin { name: plugin.to_owned(), error: error.to_owned() }], ..self }
     }

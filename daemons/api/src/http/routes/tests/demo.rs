@@ -19,7 +19,7 @@ impl Visitor {
         let addr = "127.0.0.1:5200".parse().unwrap();
         let config = wk_business::config::Demo { addr, kill, gateway: addr, proxied: false };
         let gate = server.api.gate.clone();
-        let demo = Demo::new(server.api, config, (folder.path(), folder.path()));
+        let demo = Demo::new(server.api, config, folder.path(), folder.path());
         Self { fake: server.fake, gate, router: demo.clone().router(), demo, _folder: folder }
     }
 

@@ -17,7 +17,7 @@ use wk_testkit::node::{Node, Options};
 use crate::plan::Dice;
 use crate::report::say;
 
-/// Number of users that log in again and again. Every second one keeps a second device connected.
+/// Number of users that log in again and again. Half of them stay connected with a web client.
 const USERS: usize = 16;
 /// Longest time from the new login to the end of the old connection: 2 s for the kick, and the restart of a process that has died.
 const KICKED_WITHIN: Duration = Duration::from_secs(12);

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// When an endpoint has answered this many different requests in a row with 410, it gets no more events until an operator has tested it. One bad
-/// event cannot reach this number: halving its batch until the event is alone takes fewer requests.
+/// When an endpoint has answered this many different requests in a row with 410, it gets no more events until an operator has tested it. A single bad
+/// event cannot trigger this, because fewer requests are needed to halve its batch until it is alone.
 pub const WEBHOOK_GONE_AFTER: usize = 20;
 
 /// Interval at which the list of system accounts is read from the datasource. Source: `docs/protocol/webhooks.md` §6.

@@ -71,7 +71,9 @@ impl Sessions {
     fn look(&self) {
         match self.read() {
             Ok(written) => join(&mut self.kept.lock(), written),
-            Err(err) => tracing::warn!(%err, file = %self.file.display(), "cannot read the demo sessions: their users may stay"),
+            Err(err) => {
+                tracing::warn!(%err, file = %self.file.display(), "cannot read the demo sessions: users of expired sessions might not be deleted")
+            }
         }
     }
 
@@ -166,8 +168,8 @@ impl Sessions {
     }
 }
 
-/// Merges the sessions from the file into `kept`. Sessions that are missing in the file stay in `kept`. If the other process has removed such a
-/// session, it has expired, and this process removes it too.
+/// Merges the sessions from the file into `kept`. Sessions that are missing in the file stay in `kept`. The other process removes only expired
+/// sessions, so this process will remove them too at its next cleanup.
 fn join(kept: &mut BTreeMap<String, Kept>, written: Vec<(String, i64)>) {
     for (id, made_s) in written {
         kept.entry(id).or_insert(Kept { made_s, of: None, spent: None });

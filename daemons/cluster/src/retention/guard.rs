@@ -10,7 +10,8 @@ use crate::channel::rows::decode_journal;
 
 const DAY_S: i64 = 86_400;
 
-/// Returns the time before which a message must have been stored for limits to remove it. Messages younger than `safe_s` are kept, because clients
+/// Returns the cutoff time: retention limits may remove only messages that were stored before it. Messages younger than `safe_s` are kept, because
+/// clients
 /// may still resend them. Messages that a consumer of the journal has not read yet are kept too.
 pub fn touchable_before(db: &DataDb, group: GroupId, now_s: i64, safe_s: i64) -> Result<i64, StoreError> {
     // The first unread message is the oldest, unless the clock was set back since then.

@@ -149,7 +149,7 @@ async fn a_folder_of_the_first_release_grows_to_three_nodes() {
     let table = TableWatch::from_channel(watch::channel(Arc::new(table)).1);
     let losses = |node: &Node| node.engine().steward().unwrap().home().losses;
     join_all([1003, 1003, 1001].map(|id| table.report_behind(NodeId(id), Duration::from_secs(10)))).await;
-    until("it hears that the others go on without its clients", async || losses(&third) == 1).await;
+    until("node 1003 learning that its clients count as lost", async || losses(&third) == 1).await;
     assert_eq!([&first, &second].map(losses), [0, 0]);
 
     // The third node is down for a while, and comes back with another address.
@@ -226,7 +226,7 @@ async fn another_node_serves_when_the_one_that_did_is_gone_or_is_to_rest() {
         assert!(died.elapsed() < DEADLINE, "the others wait for a node that never serves");
         let (life, began) = (Daemon::spawn(folders[0].path(), &text), Instant::now());
         let silent = || second.engine().steward().unwrap().links().seen(NodeId(1001)).silent;
-        until("a word of its next life", async || silent().is_some_and(|silent| silent < began.elapsed())).await;
+        until("a message from the restarted node", async || silent().is_some_and(|silent| silent < began.elapsed())).await;
         life.kill();
     }
     let successor = serving(&[&second, &third]).await;
@@ -244,7 +244,7 @@ async fn another_node_serves_when_the_one_that_did_is_gone_or_is_to_rest() {
     let mut service = NodesClient::new(wk_rpc::dial(&successor.socket).await.unwrap());
     let home = nodes(successor).await.home;
     service.drain(pb::DrainRequest { node: home, drained: true }).await.unwrap();
-    until("it rests", async || nodes(successor).await.home != home).await;
+    until("a takeover from the drained node", async || nodes(successor).await.home != home).await;
     let lies = service.remove(pb::RemoveRequest { node: nodes(successor).await.home }).await.unwrap_err();
     assert!(lies.message().contains("wkctl nodes drain"), "{lies}");
     until("all groups have one leader", async || {

@@ -333,7 +333,8 @@ impl Reactor {
             next = Some(conn.on_timer(reading, cx)?);
             Ok(())
         });
-        // Insert a timer only if no other one is pending, because a pending one fires no later. The timer that watches a stalled send does not count.
+        // Insert the next timer if none is pending; a pending one would fire in time. Also insert it while the timer for a stalled send is pending,
+        // because that may be the only one.
         let insert = next.filter(|_| slot.timers == 0 || slot.watch_ms > 0);
         if watched {
             self.on_watch(index);

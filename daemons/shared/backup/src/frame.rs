@@ -1,4 +1,5 @@
-//! Tar framing of a backup: headers, padding and checksums. A *seal* is a checksum inside the manifest or the checksum list that protects this list.
+//! Tar framing of a backup: headers, padding and checksums. The manifest and the checksum list each begin with a *seal*: a checksum of the rest of
+//! their own content.
 
 use std::io::{self, Read};
 

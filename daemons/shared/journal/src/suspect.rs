@@ -14,7 +14,7 @@ use crate::consumer::{Failure, Trouble};
 use crate::limits::{ALONE_FOR, ALONE_PAUSE_MAX, REFUSALS_ALONE, REFUSED_PAUSE, RETRY_MAX, RETRY_MIN};
 use crate::trial::asked;
 
-/// Time after a failure within which the consumer is assumed to be in the same state.
+/// For this long after a failure, the consumer is assumed not to have recovered.
 const AT_ONCE: Duration = Duration::from_secs(1);
 
 /// Numbers of requests to a consumer. Requests are numbered from 1, in the order in which they begin.
@@ -43,7 +43,7 @@ pub struct Suspect {
     began: Instant,
     /// Number of requests with this message alone.
     tries: u32,
-    /// Result of the first try of an attempt: whether other messages were taken since the previous attempt, and whether it was a refusal.
+    /// Set between the two tries of an attempt: (other messages were accepted since the previous attempt, the first try was refused).
     first: Option<(bool, bool)>,
     /// Newest request that had begun when the last try ended.
     since: u64,
@@ -102,7 +102,8 @@ impl Suspect {
     }
 
     /// True when newer messages of the same channel should be sent to test the consumer.
-    /// This holds only right after a failure, because the consumer may recover later and then accept this message too.
+    /// True only within [`AT_ONCE`] of a failure. Later the consumer may have recovered, and an accepted newer message would not show that this one
+    /// is faulty.
     pub fn needs_others(&self, now: Instant) -> bool {
         let is_refused = self.is_refused && self.refused >= self.refusals_max.min(REFUSALS_ALONE);
         let is_now = self.ended <= now && now - self.ended < AT_ONCE;
@@ -182,7 +183,10 @@ mod tests {
         assert_eq!(judge(1, pairs(TooLarge, true)), Some(4));
         assert_eq!(judge(5, pairs(Refused, false)), None, "it refuses everything");
         assert_eq!(judge(5, pairs(Unclear, false)), None, "an outage");
-        assert!(hour(judge(5, pairs(Unclear, true))) && hour(judge(1, pairs(TooMuch, true))), "it ends its reader");
+        assert!(
+            hour(judge(5, pairs(Unclear, true))) && hour(judge(1, pairs(TooMuch, true))),
+            "a message that keeps failing without a refusal is faulty after an hour"
+        );
         assert_eq!((judge(0, pairs(Refused, true)), judge(0, pairs(Unclear, true))), (None, None), "none is ever put aside");
         // The first try is refused, the second has an unknown result.
         let half = (0..30).map(|number| if number % 2 == 0 { (Refused, true) } else { (Unclear, false) });

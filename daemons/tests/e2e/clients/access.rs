@@ -17,7 +17,7 @@ use wk_types::{ChannelType, Reason};
 
 use super::{no_token_in_logs, token};
 
-/// Routes that name a channel. The last one hides its messages from the user who asks.
+/// Routes that name a channel. `/conversations/delete` must come last, because it hides the channel's messages from the caller.
 const OF_CHANNELS: [&str; 8] = [
     "/channel/messagesync",
     "/channel/messageupdates",

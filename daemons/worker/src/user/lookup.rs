@@ -84,14 +84,15 @@ impl Users {
             What::Row(want) => {
                 let learned = self.rows.learn(&asked.uid, want, answer.value.as_deref(), asked.version);
                 match learned {
-                    // False: the row has changed meanwhile. The next run queries it again.
+                    // `learn` returns false if the row changed during the query. It is then not cached, so the next run queries it again. The next
+                    // run queries it again.
                     Ok(_) => self.no_longer_asked(&asked.uid, want),
                     Err(_) => self.fail(&asked, now, out),
                 }
             }
             What::Stored(origin) => {
-                // Compare the id, because a hook may have changed the stored payload. A message that was stored under another id is found by the
-                // append.
+                // Match by message id, not by payload, because a hook may have changed the payload. A duplicate with another id counts as not stored
+                // here; the append detects it later.
                 let ours = |of: &pb::query::Of| matches!(of, pb::query::Of::Stored(key) if key.message_id == answer.message_id);
                 let found = (answer.number != 0 && query.of.as_ref().is_some_and(ours)).then_some((answer.message_id, answer.number));
                 let stored = found.map_or(Stored::No, |(id, seq)| Stored::Yes(id, seq));

@@ -25,7 +25,8 @@ pub struct Reader {
     /// 0 or 1. Missing: it is not known at this moment.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub online: Option<u8>,
-    /// Newest sequence that was read, or written by the user. This field and `unread` are missing if the user has no conversation with this channel.
+    /// Sequence up to which the user has read. Sending a message counts as reading up to it. This field and `unread` are missing if the user has no
+    /// conversation with this channel.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_to_msg_seq: Option<u32>,
     /// Number of unread messages.

@@ -47,8 +47,8 @@ pub(super) fn routes() -> Router<Pages> {
     Router::new().route("/web/processes", get(list).post(orders::act)).route("/web/processes/{name}", get(one))
 }
 
-/// Returns whether the page shows a button that kills this process. It is only for demonstrations, and only for workers: clients notice when another
-/// process is killed.
+/// Returns whether the page shows a button that kills this process. The button appears only with `demo.kill`, and only for workers, because clients
+/// would notice if another daemon were killed.
 fn may_kill(pages: &Pages, name: &str) -> bool {
     pages.config.shown.demo_kill && name.parse::<InstanceName>().is_ok_and(|name| matches!(name.daemon, Daemon::Worker(_)))
 }

@@ -242,9 +242,10 @@ async fn update(State(api): State<Api>, Extension(User(uid)): Extension<User>, b
         let hook = &api.config.before_send;
         let has_hook = !hook.url.is_empty() && (hook.channel_types.is_empty() || hook.channel_types.contains(&asked.channel_type));
         if has_hook || has_judge(&api).await? {
-            return Err(ApiError::Coded(Code::AskYourBackend, "messages are judged here: let your backend edit this one".into()));
+            return Err(ApiError::Coded(Code::AskYourBackend, "a hook or plugin checks messages: only your backend can edit".into()));
         }
-        // The id of an agent channel has two parts, and clients name only one.
+        // `changes::update` builds the full id only for person channels. For all others pass the internal id, because a client may name only the
+        // agent of `user@agent`.
         let channel_id = if view.channel.kind == ChannelType::PERSON { asked.channel_id } else { view.channel.id.into() };
         let author = Author { uid: &uid, within: api.config.clients.edit_for.unwrap_or_default() };
         changes::update(&*api.node, MessageUpdate { login_uid: uid.clone(), channel_id, ..asked }, Some(author)).await

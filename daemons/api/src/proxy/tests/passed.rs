@@ -19,7 +19,7 @@ fn large() -> reqwest::Body {
 
 fn streamed(parts: impl Stream<Item = Bytes> + Send + 'static) -> reqwest::Body {
     let body = Body::from_stream(parts.map(Ok::<_, std::io::Error>));
-    // `Kept` can be shared between threads, which this client needs. Without permits it keeps nothing.
+    // reqwest needs a `Sync` body, so wrap it in `Kept`. The semaphore has no permits, so nothing is buffered.
     reqwest::Body::wrap(Kept::new(body, &Arc::new(Semaphore::new(0))).send())
 }
 
@@ -121,7 +121,7 @@ async fn an_answer_that_streams_comes_part_by_part_and_waits_for_a_slow_client()
     for number in 0..50 {
         assert_eq!(copy.get(&format!("/number/{number}")).await.0, 200);
     }
-    assert!(made.load(Ordering::Relaxed) < LARGE / PART / 2, "{made:?} parts lie between the node and a client that does not read");
+    assert!(made.load(Ordering::Relaxed) < LARGE / PART / 2, "the node produced {made:?} parts while the client read nothing");
     check(answer).await;
 }
 

@@ -24,8 +24,8 @@ texts! {
     password_weak = "Nothing was changed: a password has 8 to 1,000 characters.", "未更改：密码须为 8 至 1,000 个字符。";
     name_odd = "Nothing was changed: a name has letters, digits, and . _ - @, 50 characters at most.", "未更改：用户名只能包含字母、数字和 . _ - @，最多 50 个字符。";
     name_taken(name) = "Nothing was changed: there is a {name} already.", "未更改：{name} 已存在。";
-    operator_missing(name) = "Nothing was changed: {name} was not made here, or is gone.", "未更改：{name} 不是在此处创建的，或已被移除。";
-    operator_last = "Nothing was changed: nobody else may manage operators.", "未更改：没有其他人可以管理操作员。";
+    operator_missing(name) = "Nothing was changed: {name} is defined in the configuration, or no longer exists.", "未更改：{name} 不是在此处创建的，或已被移除。";
+    operator_last = "Nothing was changed: this is the last operator who may manage operators.", "未更改：没有其他人可以管理操作员。";
     operators_full = "Nothing was changed: there are 200 operators already.", "未更改：已有 200 名操作员。";
     operators_failed = "Nothing was changed: the list of operators cannot be read or written. The log of the api says why.", "未更改：无法读取或写入操作员列表，原因见 api 日志。";
 }

@@ -106,7 +106,7 @@ test('the story is that of the last message during which a part was dead', async
   story.part('channel', true, undefined, 405);
   steps('e', 412, 551, 553);
   story.part('channel', false, 150, 560);
-  assert.deepEqual(told(), ['channel dead 150', 'stored 151', 'got 153']);
+  assert.deepEqual(told(), ['channel dead 150', 'written 12', 'stored 151', 'got 153']);
   // Nobody on this page killed it now.
   story.part('channel', true, undefined, 9000);
   steps('f', 9010, 9100, 9100);

@@ -72,7 +72,7 @@ test('everybody changes the own password, and only other sessions end', async (t
   const change = async (old) => {
     await page.getByRole('link', { name: 'New password…' }).click();
     await page.getByLabel('Password until now').fill(old);
-    await page.getByLabel('New password, 8').fill('second password');
+    await page.getByLabel('New password, at least').fill('second password');
     await page.getByRole('button', { name: 'Change' }).click();
   };
   await change('wrong');

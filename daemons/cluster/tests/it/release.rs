@@ -117,7 +117,7 @@ async fn a_folder_of_the_first_release_opens_whole_and_can_go_back_for_a_while()
 async fn a_folder_of_release_0_2_opens_whole_and_gets_its_first_edit() {
     let folder = tempfile::tempdir().unwrap();
     copy(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2-features-5"), folder.path());
-    let grown = Config { node: wk_types::NodeId(251), ..config(folder.path(), 2) };
+    let grown = Config { node: wk_types::NodeId(251), ..config(folder.path(), 16) };
     let read = pb::ReadRequest { channel: Some(group("team")), first: 0, last: 0, limit: 1_000, newest: false };
     let edit = pb::EditRequest { channel: Some(group("team")), message_seq: 301, payload: (&b"edited"[..]).into(), ..Default::default() };
 

@@ -37,7 +37,7 @@ pub struct To {
     /// Index in [`Frames::frames`].
     frame: usize,
     pub conn: ConnId,
-    /// UNTIL 0.4: only [`super::out::sealed`] needs `version` and `keys`.
+    /// UNTIL 0.4: only `out::sealed` needs `version` and `keys`.
     pub version: Version,
     pub keys: Option<SessionKeys>,
 }

@@ -54,7 +54,8 @@ pub fn proof(rules: &Rules, uid: &str) -> Proof {
     }
 }
 
-/// Checks uid, token and ban (checks 1 to 4 of §8.3). Returns the device level. `device` is the stored row of (uid, flag), for [`Proof::Token`].
+/// Checks uid, token and ban (checks 1 to 4 of `docs/protocol/client.md` §8.3). Returns the device level.
+/// `device` is the stored row of (uid, flag), for [`Proof::Token`].
 ///
 /// # Errors
 /// Reason 2 for a wrong uid or token, 19 for a banned user.
@@ -113,7 +114,7 @@ pub struct Keys {
     pub salt: String,
 }
 
-/// Negotiates the session keys (check 5 of §8.3).
+/// Negotiates the session keys (check 5 of `docs/protocol/client.md` §8.3).
 ///
 /// # Errors
 /// Reason 21 for an empty key, 2 for an unusable one, 15 if there are no random numbers.

@@ -146,6 +146,7 @@ pub(crate) fn practise(bin: &Path) -> anyhow::Result<()> {
     let bench = Bench { bin: bin.to_owned(), runs: 1, seconds: 10, config: "supervisor:\n  sandbox: off\n".to_owned() };
     bench.messages("send", &messages::Load::SEND)?;
     bench.messages("fanout", &messages::Load::FANOUT)?;
+    bench.opening(None)?;
     bench.latency()
 }
 

@@ -4,6 +4,8 @@
 //! answers, no further requests are read. Appends, proposals and reads answer from callbacks. Only long polls and calls to several groups are
 //! futures, and these run in the task of the stream.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -105,9 +107,16 @@ async fn serve(dispatch: Arc<Dispatch>, mut requests: Streaming<pb::Request>, an
             let request = requests.message().await.ok().flatten()?;
             Some((place, request))
         };
+        // A request that is there without waiting has queued up behind others.
+        let (mut next, mut is_queued) = (pin!(next), true);
+        let next = poll_fn(|context| {
+            let polled = next.as_mut().poll(context);
+            is_queued &= polled.is_ready();
+            polled
+        });
         tokio::select! {
             next = next => match next {
-                Some((place, request)) => later.extend(dispatch.request(request, place)),
+                Some((place, request)) => later.extend(dispatch.request(request, place, is_queued)),
                 None => break,
             },
             Some(()) = later.next(), if !later.is_empty() => {}
@@ -118,7 +127,10 @@ async fn serve(dispatch: Arc<Dispatch>, mut requests: Streaming<pb::Request>, an
 
 impl Dispatch {
     /// Starts a request. Returns the future that finishes it, if there is one.
-    fn request(self: &Arc<Self>, request: pb::Request, place: mpsc::OwnedPermit<StreamItem>) -> Option<Later> {
+    ///
+    /// Small reads of messages and conversations run on this thread, unless `is_queued`. Otherwise appends would wait behind the reads of all
+    /// clients that come back at once.
+    fn request(self: &Arc<Self>, request: pb::Request, place: mpsc::OwnedPermit<StreamItem>, is_queued: bool) -> Option<Later> {
         let open = match &request.op {
             Some(Op::Append(_) | Op::Propose(_) | Op::Clear(_) | Op::Delete(_) | Op::Import(_) | Op::Edit(_)) => self.metrics.writes_open(),
             _ => self.metrics.others_open(),
@@ -144,13 +156,13 @@ impl Dispatch {
                 self.read(readers, answer, move |db| reads::lookup(db, &request).map(ReplyResult::Lookup));
             }
             Op::Read(request) => {
-                let is_small = request.limit <= ROWS_INLINE;
-                match is_small.then(|| messages::range(&self.shards.db().in_memory(), &request)) {
+                let is_inline = !is_queued && request.limit <= ROWS_INLINE;
+                match is_inline.then(|| messages::range(&self.shards.db().in_memory(), &request)) {
                     Some(Ok(reply)) => answer.done(ReplyResult::Read(reply)),
                     _ => self.read(&self.readers, answer, move |db| messages::range(db, &request).map(ReplyResult::Read)),
                 }
             }
-            Op::News(request) => self.news(answer, request),
+            Op::News(request) => self.news(answer, request, is_queued),
             Op::Scan(request) => self.read(&self.readers, answer, move |db| metadata::scan(db, &request).map(ReplyResult::Scan)),
             Op::LoadCursors(request) => self.load_cursors(answer, request.consumer),
             Op::Propose(request) => self.propose(answer, request),
@@ -186,11 +198,11 @@ impl Dispatch {
         None
     }
 
-    /// Finds conversations with new messages. Answers at once if the rows are in memory.
-    fn news(&self, answer: Answer, request: pb::NewsRequest) {
-        match news::news(&self.shards.db().in_memory(), &self.lasts, &request, ROWS_INLINE) {
-            Ok(reply) => answer.done(ReplyResult::News(reply)),
-            Err(_) => {
+    /// Finds conversations with new messages. Answers at once if the rows are in memory and the request has not queued up.
+    fn news(&self, answer: Answer, request: pb::NewsRequest, is_queued: bool) {
+        match (!is_queued).then(|| news::news(&self.shards.db().in_memory(), &self.lasts, &request, ROWS_INLINE)) {
+            Some(Ok(reply)) => answer.done(ReplyResult::News(reply)),
+            _ => {
                 let lasts = Arc::clone(&self.lasts);
                 self.read(&self.slow_readers, answer, move |db| news::news(db, &lasts, &request, u32::MAX).map(ReplyResult::News));
             }

@@ -145,11 +145,12 @@ impl NodesService {
                 let unasked = asked.iter().filter(|asked| voters.contains(&member.id) && !asked.contains(&member.id)).count();
                 let home = members.home().unwrap_or(us);
                 let no_clients = member.id != home && gets_nothing(member.id, &seen, &self.seen(home));
-                let elsewhere = leads_to(member, |id| self.seen(id).said, members.list());
-                let (cuts, waits) = (cuts(member, &seen, us), [waits(&seen), elsewhere.into_iter().collect()].concat());
+                let (cuts, mut waits) = (cuts(member, &seen, us), waits(&seen));
                 let unlike = self.unlike(member.id, home);
                 let state =
                     pb::NodeState { unlike, no_clients, ..state(member, unasked, &seen, [cuts.clone(), waits.clone()].concat(), &ours) };
+                // This is a trouble, but no reason to wait: the copy of the node is complete, and it votes.
+                waits.extend(leads_to(member, |id| self.seen(id).said, members.list()));
                 troubles.extend(outlook::troubles(&state, home.0.into(), &cuts, &waits));
                 (state, known)
             })

@@ -38,7 +38,7 @@ pub(super) fn leads_to(member: &Member, said: impl Fn(NodeId) -> Option<State>, 
     let clients = host(&said(member.id)?.clients)?;
     // Several nodes may run on one machine.
     let other = all.iter().find(|other| is_at(other).as_ref() == Some(&clients)).filter(|_| is_at(member).as_ref() != Some(&clients))?;
-    Some(format!("tells clients the address of node {}: each node names its own in `external`", other.id))
+    Some(format!("tells clients the address of node {}: set its own in `external`", other.id))
 }
 
 /// Whether the serving node delivers to other gateways, but not to the gateway of node `id`.

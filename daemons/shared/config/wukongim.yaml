@@ -115,7 +115,7 @@ hooks:
     onTimeout: allow              # without an answer a message is sent (allow), or its sender may try again (refuse)
     # secret: ""                  # signs the requests
 alerts:                           # what the manager shows as "Needs you" is told when it begins and when it ends, see docs/operate.md
-  after: 1m                       # what is over sooner is not told
+  after: 1m                       # shorter problems are not reported; one is solved when it was gone for three times as long
   language: en                    # en, zh
   # receivers:                    # default: nobody is told
   #   - name: team

@@ -1,6 +1,6 @@
 //! Tracks problems, and which alert receivers were notified of them. Does no I/O: the caller passes the time. All times are in ms.
 //!
-//! Problems shorter than `after` are not reported. A reported problem counts as ended after it has been gone for five times `after`. This wait
+//! Problems shorter than `after` are not reported. A reported problem counts as ended after it has been gone for three times `after`. This wait
 //! doubles whenever the problem returns within a day, so that a flapping problem causes few messages.
 
 use std::collections::BTreeSet;
@@ -81,7 +81,7 @@ impl Trouble {
         if self.told.is_empty() {
             return after_ms;
         }
-        let first = after_ms.saturating_mul(5);
+        let first = after_ms.saturating_mul(3);
         first.saturating_mul(1 << self.returns.min(16)).min(first.max(ALERT_QUIET_MS_MAX))
     }
 
@@ -234,7 +234,7 @@ mod tests {
         night.pass(1, &["disk"]);
         assert!(night.told.is_empty(), "it may be over soon");
         night.pass(30, &["disk"]);
-        night.pass(4, &[]);
+        night.pass(2, &[]);
         assert_eq!(night.told, ["+disk"]);
         night.pass(30, &[]);
         assert_eq!(night.told, ["+disk", "-disk"]);

@@ -1,19 +1,19 @@
 # WuKongIM, one file for all daemons. Every value below is the default; remove what you do not change.
-# Environment: WK_<KEY>, dots become underscores: cluster.nodeId is WK_CLUSTER_NODEID. It beats the file; flags beat both.
-# A relative folder begins where the node is started, ~ is the home folder. The file is UTF-8 or UTF-16; any other encoding is named in its first line: # coding: gbk
+# Environment: WK_<KEY>, dots become underscores: cluster.nodeId is WK_CLUSTER_NODEID. It overrides the file; flags override both.
+# Relative folders start at the working directory, ~ is the home folder. The file is UTF-8 or UTF-16; any other encoding is named in its first line: # coding: gbk
 # Times: 500ms, 5s, 3m, 2h, 7d. Sizes: 512KB, 256MB, 1GB. Write the unit. `wksupervisor check` reports every problem at once.
 
 mode: debug                       # debug, release, bench, test: log level and API pages
-rootDir: ~/wukongim               # logs, data and generated secrets live below
+rootDir: ~/wukongim               # holds logs, data and generated secrets
 # dataDir: /var/lib/wukongim      # default <rootDir>/data; --data DIR overrides it
 
 addr: tcp://0.0.0.0:5100          # clients, TCP
 wsAddr: ws://0.0.0.0:5200         # clients, WebSocket
-# wssAddr: wss://0.0.0.0:5210     # clients, WebSocket with TLS; needs tls.certFile, as the next two
+# wssAddr: wss://0.0.0.0:5210     # clients, WebSocket with TLS; this and the next two need tls.certFile
 # tlsAddr: tcp://0.0.0.0:5110     # clients, TCP with TLS
 # httpsAddr: 0.0.0.0:5443         # business API with TLS, beside httpAddr
 httpsOnly: false                  # true: httpAddr, manager.addr and demo.addr answer this machine only, unless they are set
-# tls:                            # changed files are used within 10s, no connection ends
+# tls:                            # changed files are reloaded within 10s, without closing connections
 #   certFile: /path/fullchain.pem # certificate with its chain; wssConfig.certFile and .keyFile are older names
 #   keyFile: /path/privkey.pem    # not set: the key is in certFile
 # httpAddr: 0.0.0.0:5001          # business API; default: this machine only without managerToken; all addresses with it, and in a container
@@ -33,7 +33,7 @@ connIdleTime: 3m                  # a connection without data for this long is c
 #   deny: [/channel/readers]      # paths that clients cannot use
 #   editFor: 15m                  # users can edit their own messages for this time; not set: never
 #   secret: ""                    # your backend signs tokens of users with it, also without addr; two while you change it
-# external:                       # what clients are told by /route; derived when empty
+# external:                       # addresses that /route returns; not set: those of this machine
 #   ip: ""
 #   tcpAddr: ""
 #   wsAddr: ""
@@ -42,14 +42,14 @@ connIdleTime: 3m                  # a connection without data for this long is c
 #   apiUrl: ""
 #   managerAddr: ""               # shown by /varz
 # intranet:
-#   tcpAddr: ""                   # told by /route?intranet=1
+#   tcpAddr: ""                   # returned by /route?intranet=1
 
 manager:
   on: true
   # addr: 0.0.0.0:5300            # default: this machine only without managerToken
-  # password: ""                  # of the operator admin; made at the first start and shown once
+  # password: ""                  # of the operator admin; generated at the first start and shown once
 demo:
-  on: true                        # default with mode: release or tokenAuthOn: false. The demo lets strangers make users
+  on: true                        # the default is false with mode: release, and with tokenAuthOn. The demo lets strangers create users
   # addr: 0.0.0.0:5172            # default: this machine only without managerToken
   kill: false                     # true: visitors may kill workers
 # auth:
@@ -64,11 +64,11 @@ logger:
   dir: logs                       # relative to rootDir
   traceOn: false                  # no effect yet; see trace.messages
 trace:
-  messages: false                 # true: the manager shows the way of each message through the node
+  messages: false                 # true: the manager shows the path of each message through the node
   # prometheusApiUrl: http://prometheus:9090   # charts of the manager
 
 channel:
-  subscriberCompressOfCount: 0    # webhooks have more receivers than this compressed; 0: never
+  subscriberCompressOfCount: 0    # a longer list of receivers is compressed in webhooks; 0: never
 conversation:
   on: true
   syncInterval: 1m                # no effect yet
@@ -91,7 +91,7 @@ webhook:
   msgNotifyEventCountPerPush: 100
   msgNotifyEventRetryMaxCount: 5
   # focusEvents: [msg.offline]    # msg.notify, msg.offline, user.onlinestatus; default: all
-  # offlineAfter: 10s             # msg.offline also when a phone has not acknowledged a message for so long: its app is suspended. 1s to 3m
+  # offlineAfter: 10s             # also send msg.offline if a phone has not acknowledged a message for this long; 1s to 3m
   # endpoints:                    # further backends, each with a queue of its own
   #   - name: orders
   #     url: https://orders/im    # grpc://host:port for gRPC
@@ -106,38 +106,38 @@ webhook:
 #     httpAddr: ""                # messages of agent channels go there instead
 # datasource:
 #   addr: http://backend/datasource
-#   pull: [channelInfo, subscribers, blacklist, whitelist]   # of channels that nobody has told the node of; default: nothing
+#   pull: [channelInfo, subscribers, blacklist, whitelist]   # data of channels that the node fetches from the backend; default: nothing
 hooks:
-  beforeSend:                     # the backend says of each message whether it may be sent
+  beforeSend:                     # asks the backend whether each message may be sent
     # url: http://backend/before-send
     # channelTypes: [2]           # not set: messages of all channels
     timeout: 1s                   # at most 3s
-    onTimeout: allow              # without an answer a message is sent (allow), or its sender may try again (refuse)
+    onTimeout: allow              # if the backend does not answer: send the message (allow), or tell the sender to retry (refuse)
     # secret: ""                  # signs the requests
-alerts:                           # what the manager shows as "Needs you" is told when it begins and when it ends, see docs/operate.md
+alerts:                           # a message when a problem begins, and one when it ends, see docs/operate.md
   after: 1m                       # shorter problems are not reported; one is solved when it was gone for three times as long
   language: en                    # en, zh
-  # receivers:                    # default: nobody is told
+  # receivers:                    # default: none
   #   - name: team
   #     url: https://hooks.slack.com/services/...   # a chat, a webhook, or smtps://user:password@host for mail
   #     kind: slack               # webhook, slack, feishu, dingtalk, wecom, mail; not set: chosen by url
   #     secret: ""                # signs requests to a webhook (whsec_...), Feishu or DingTalk
-  #     to: [ops@example.com]     # mail only, as the next one
+  #     to: [ops@example.com]     # this and the next one are for mail only
   #     from: node@example.com    # not set: the user in url
 plugin:
-  timeout: 1s                     # a plugin that is asked about a message has to answer within
-  sendBudget: 2s                  # all plugins together
+  timeout: 1s                     # time for a plugin to decide about a message
+  sendBudget: 2s                  # time for all plugins together
   order: desc                     # larger priorities first; legacy: smaller ones
   failOpen: false                 # true: a message passes when a plugin fails; false: reason 15
-  # required: [wk.plugin.filter]  # without these plugins no message passes
+  # required: [wk.plugin.filter]  # messages are refused while one of these plugins is missing
   botToBot: false                 # true: assistants answer each other
-  receiveTime: 10s                # what an assistant may take for a message: it gets 1,800 within this time, the next ones wait
-  warmup: 3s                      # a new plugin may prepare itself before it is called
+  receiveTime: 10s                # time that an assistant may need for a message. It gets at most 1,800 messages in this time; further ones wait
+  warmup: 3s                      # time for a new plugin to get ready before it is called
   maxFrame: 16MB
-  enable: true                    # programs in the folder of plugins run
-  hotReload: true                 # also those that are put there, replaced or removed later
-  stopTimeout: 5s                 # a plugin that is to end may take so long
-  memory: 1GB                     # a plugin that takes more is ended and started again
+  enable: true                    # run the programs in the plugin folder
+  hotReload: true                 # notice programs that are added, replaced or removed later
+  stopTimeout: 5s                 # time for a plugin to stop before it is killed
+  memory: 1GB                     # a plugin that uses more is restarted
   # memoryOf: [wk.plugin.search=4GB]
   # env: [HTTPS_PROXY=http://proxy:3128]   # variables for plugins
   # dir: ~/wukongim/plugins       # program files
@@ -152,12 +152,12 @@ cluster:
   # initNodes: [1001@10.0.0.1:11110, 1002@10.0.0.2:11110, 1003@10.0.0.3:11110]
   # seed: 1001@10.0.0.1:11110     # join an existing cluster
   # token: ""                     # the same on all nodes, 16 characters or more: `openssl rand -hex 16` makes one
-  role: replica                   # no effect, as the replica counts: every node keeps a copy of everything
+  role: replica                   # this and the replica counts have no effect: every node keeps a copy of everything
   slotCount: 1024                 # fixed: another number has no effect
   slotGroupCount: 16              # bootstrap only
   slotReplicaCount: 3
   channelReplicaCount: 3
-  reqTimeout: 10s                 # no effect, as the next one
+  reqTimeout: 10s                 # this and the next one have no effect
   pongMaxTick: 30
   insecure: false                 # true: nothing is encrypted between nodes
   threads: 0                      # for the raft groups. 0: cores / 4, at least 2; with up to 3 cores 1
@@ -165,19 +165,19 @@ raft:
   heartbeat: 250ms
   electionMin: 750ms
   electionMax: 1250ms
-  logBudget: 256MB                # log that stays for nodes which are away; one that lacks more gets copies of its groups
+  logBudget: 256MB                # log that is kept for absent nodes; a node that is further behind gets a snapshot
 storage:
   # raftDir: /fast/disk/raft
   # acceptLogLoss: ""             # for one start, when a damaged raft log cannot be restored: the value that the error names
   # cache: 512MB                  # not set: a quarter of the memory that the daemon may use (machine, control groups), at most 4GB
   flushEvery: 30s
-  diskReserve: 1GB                # with less free on the disk of dataDir or raftDir no message is stored; reads go on
-retention:                        # how much of the messages is kept; not set, or 0: all. The oldest go first, see docs/space.md
-  # maxAge: 90d                   # of each channel: messages that are older go
-  # maxCount: 10000               # of each channel: so many of the newest stay
-  # maxBytes: 100MB               # of each channel: the newest stay that take so much on disk
-  # totalBytes: 50GB              # what the messages of all channels may take on disk
-  # types:                        # limits of a channel type, 1 to 12: 2 are groups
+  diskReserve: 1GB                # with less free space for dataDir or raftDir, messages are refused; reads continue
+retention:                        # how much of the messages is kept; not set, or 0: all. The oldest are deleted first, see docs/space.md
+  # maxAge: 90d                   # older messages are deleted
+  # maxCount: 10000               # number of messages that each channel keeps
+  # maxBytes: 100MB               # disk space for the messages of each channel
+  # totalBytes: 50GB              # disk space for the messages of all channels
+  # types:                        # limits for one channel type, 1 to 12; 2 is a group
   #   2:
   #     maxCount: 1000
 channelRuntime:
@@ -192,10 +192,10 @@ membership:
 gateway:
   subReactors: 0                  # 0: max(1, cores / 2)
   reactor: auto                   # auto: io_uring, or epoll where that is not allowed (Docker); io_uring: no start without it; epoll
-  pingAfter: 30s                  # silent WebSockets get a PING: nginx closes them after 60s. Its answer is no data for connIdleTime
+  pingAfter: 30s                  # silent WebSockets get a PING: nginx closes them after 60s. The PONG does not reset connIdleTime
 proxyProtocol:
   mode: auto                      # auto, off, required
-  # trusted: [10.0.0.0/8]         # not set: everybody may send it
+  # trusted: [10.0.0.0/8]         # addresses that may send a PROXY header; not set: all
 limits:
   handshakeTimeout: 10s
   frameBytes: 1MB
@@ -204,15 +204,15 @@ limits:
   parseAheadBytes: 1MB
   outboundBytes: 8MB
   outboundTotalBytes: 256MB
-  connectionsPerAddress: 0        # 0: no bound
-  messagesPerSecond: 0            # of a user, all connections together; 0: no limit. Above it a SENDACK says 22; bursts of 5s pass
+  connectionsPerAddress: 0        # 0: no limit
+  messagesPerSecond: 0            # for all connections of a user together; 0: no limit. Above it a SENDACK has reason 22; bursts of 5s are allowed
 workers:                          # processes of each pool, 1 to 64
   user: 1
   channel: 1
   push: 1
-  oneProcess: false               # true: all three pools in each of `user` processes, a little less CPU
+  oneProcess: false               # true: each user worker also does the work of the other two pools, which saves a little CPU
 links:
-  batches: 2                      # batches under way to a daemon, not yet received
+  batches: 2                      # batches in flight to a daemon
   batchItems: 1024
 
 supervisor:
@@ -220,38 +220,38 @@ supervisor:
   startTimeout: 60s
   stopTimeout: 75s
   startRetries: 0
-  # Processes on their way to ready at once, each begun when what it requires is ready; 0: all, and at once.
+  # Number of processes that start in parallel, each after its dependencies are ready; 0: start all at once.
   startParallelism: 0
   cgroup: auto                    # control groups for the daemons: auto (what systemd delegates), off, or a folder of the tree
   journal: auto                   # events also go to the systemd journal: auto, off, or the path of its socket
-  sandbox: true                   # daemons may write only where they have to (Landlock); a core file in a folder needs it off
-  logBytes: 64MB                  # a larger log gives its older lines to <name>.log.1
-  # adminGroup: ""                # who may use wkctl beside root and the user of the node: members may do everything
-  # operatorGroup: ""             # start, stop, restart, scale, roll, hold, reset
-  # viewerGroup: ""               # look
+  sandbox: true                   # daemons may write only where they have to (Landlock); turn it off to get core files
+  logBytes: 64MB                  # a larger log is rotated to <name>.log.1
+  # adminGroup: ""                # members may use all commands of wkctl, like root and the user of the node
+  # operatorGroup: ""             # members may start, stop, restart, scale, roll, hold and reset
+  # viewerGroup: ""               # members may only look
   # daemons:                      # cluster, gateway, api, worker.user, worker.channel, worker.push, plugin-host; these are the defaults
   #   gateway:
   #     restart: always           # always, on-failure, never
   #     startTimeout: 60s         # not set: supervisor.startTimeout
-  #     startTimeoutMax: 10m      # for one that is seen to work
+  #     startTimeoutMax: 10m      # upper limit for a daemon that reports progress
   #     stopTimeout: 45s          # cluster 30s, others 10s
-  #     hardStopTimeout: 5m       # set for cluster alone: at stopTimeout it is killed only when it does not work
-  #     maxRestarts: 0            # 0: never given up
-  #     backoff:                  # pauses between restarts: none after the first crash, then base, times factor each, up to cap
+  #     hardStopTimeout: 5m       # only set for cluster: it may go on after stopTimeout while it makes progress
+  #     maxRestarts: 0            # 0: no limit
+  #     backoff:                  # pauses between restarts: none after the first crash, then base, multiplied by factor each time, up to cap
   #       base: 200ms
   #       factor: 2
   #       cap: 30s
-  #       jitter: 0.2             # each is longer or shorter by up to this share
-  #       resetAfter: 60s         # ready for so long (and twice the last pause) its crashes are forgotten
-  #     liveness:                 # found hung after so many missed checks in a row; a period of its own costs wake-ups of its own
+  #       jitter: 0.2             # each pause varies by up to this fraction
+  #       resetAfter: 60s         # crashes are forgotten when the daemon was ready for this long, and for twice the last pause
+  #     liveness:                 # a daemon counts as hung after `failures` missed checks in a row; differing periods cost extra wake-ups
   #       period: 10s
   #       timeout: 2s
   #       failures: 3
-  #     abortOnTimeout: false     # at the end of its start timeout: SIGABRT for a core instead of SIGTERM
-  #     escalateAfter: 10m        # not set: never. A crash loop that lasts for so long ends the node, exit code 101; what started it decides
-  #     unreadyRestart: 5m        # not set: left alone. Restarted when it says for so long that it takes no work
-  #     orphans: adopt            # when the supervisor dies: adopt (it lives on), kill
-  #     memoryMax: 4GB            # not set: none, as the next three; cgroup v2 with delegated controllers
+  #     abortOnTimeout: false     # true: a daemon that does not start in time gets SIGABRT, for a core file, instead of SIGTERM
+  #     escalateAfter: 10m        # a crash loop that lasts this long stops the node with exit code 101; not set: never
+  #     unreadyRestart: 5m        # restart a daemon that reports "not ready" for this long; not set: never
+  #     orphans: adopt            # when the supervisor dies: adopt (the daemon keeps running), kill
+  #     memoryMax: 4GB            # this and the next three: no limit if not set; needs cgroup v2 with delegated controllers
   #     pidsMax: 1000
   #     cpuWeight: 100
   #     filesMax: 1000000         # open files

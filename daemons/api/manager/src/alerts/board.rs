@@ -312,7 +312,7 @@ mod tests {
         night.told.clear();
         night.tell("away");
         assert_eq!(night.told, ["+api -disk"]);
-        night.pass(3, &["disk"]);
+        night.pass(3, &["api", "disk"]);
         assert_eq!(night.told, ["+api -disk", "+disk"], "it has come back");
     }
 

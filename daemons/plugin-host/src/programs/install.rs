@@ -133,10 +133,13 @@ async fn fetch(source: &Source, draft: &Path, env: &[(String, String)]) -> Resul
     let failed = |err: reqwest::Error| InstallError::Http { way: way.clone(), err: err.without_url() };
     // The error is ignored: it means that a provider is already installed.
     drop(rustls::crypto::ring::default_provider().install_default());
-    let client = Client::builder().connect_timeout(INSTALL_CONNECT_WITHIN).timeout(INSTALL_WITHIN).redirect(Policy::custom(no_less_safe));
-    // Do not load the system's certificates for an http URL. So a machine without certificates can still download over http.
-    let client = if source.url.scheme() == "http" { client.tls_certs_only([]) } else { client };
-    let client = proxies(env).map_err(failed)?.into_iter().fold(client, ClientBuilder::proxy).build().map_err(failed)?;
+    let proxies = proxies(env).map_err(failed)?;
+    let client = match builder(&proxies).build() {
+        // A machine without certificates can still download over http. There only a redirect to https fails.
+        Err(_) if source.url.scheme() == "http" => builder(&proxies).tls_certs_only([]).build(),
+        built => built,
+    };
+    let client = client.map_err(failed)?;
     let mut answer = client.get(source.url.clone()).send().await.map_err(failed)?;
     if answer.status() != StatusCode::OK {
         return Err(InstallError::Status(answer.status()));
@@ -171,6 +174,11 @@ async fn fetch(source: &Source, draft: &Path, env: &[(String, String)]) -> Resul
     // Sync on another thread, so that a slow disk does not delay heartbeats.
     tokio::task::spawn_blocking(move || file.sync_all()).await.map_err(io::Error::other)??;
     Ok(())
+}
+
+fn builder(proxies: &[Proxy]) -> ClientBuilder {
+    let builder = Client::builder().connect_timeout(INSTALL_CONNECT_WITHIN).timeout(INSTALL_WITHIN).redirect(Policy::custom(no_less_safe));
+    proxies.iter().cloned().fold(builder, ClientBuilder::proxy)
 }
 
 /// Refuses redirects from https to http, because somebody could modify the program on the way.

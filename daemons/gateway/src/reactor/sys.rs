@@ -20,8 +20,8 @@ use super::driver::{Driver, Options, Sockets};
 
 /// Id of the group of provided buffers. Each ring has only one group.
 const BUFFER_GROUP: u16 = 0;
-/// Alignment that the kernel requires for a buffer ring. Unit: bytes.
-const PAGE_BYTES: usize = 4096;
+/// The kernel requires that a buffer ring begins at a page. This is the largest page size of arm64, so it fits every kernel. Unit: bytes.
+const PAGE_BYTES: usize = 64 << 10;
 /// Alignment of the receive buffers. It is the allocator's default. With a larger alignment, the standard library would zero the memory itself, and
 /// so touch all 4 MiB at each start. With this one, pages are mapped only when data arrives.
 const DATA_ALIGN: usize = 16;

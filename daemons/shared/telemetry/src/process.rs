@@ -5,8 +5,6 @@ use std::fs;
 
 /// Ticks per second of the times in `/proc/<pid>/stat`. The kernel interface (`USER_HZ`) fixes it on every supported platform.
 const TICKS_PER_SECOND: f64 = 100.0;
-/// Page size of x86-64 and of the supported arm64 kernels. Unit: bytes.
-const PAGE_BYTES: u64 = 4096;
 
 /// Appends the metrics. Those that cannot be read are left out.
 pub(crate) fn append(page: &mut String) {
@@ -19,7 +17,7 @@ pub(crate) fn append(page: &mut String) {
             line(page, "process_start_time_seconds", "gauge", "Time of its start. Unit: s since 1970.", format_args!("{at:.2}"));
         }
     }
-    if let Some((virtual_bytes, resident_bytes)) = fs::read_to_string("/proc/self/statm").ok().as_deref().and_then(statm) {
+    if let Some((virtual_bytes, resident_bytes)) = fs::read_to_string("/proc/self/status").ok().as_deref().and_then(memory) {
         line(page, "process_virtual_memory_bytes", "gauge", "Virtual memory. Unit: bytes.", format_args!("{virtual_bytes}"));
         line(page, "process_resident_memory_bytes", "gauge", "Resident memory. Unit: bytes.", format_args!("{resident_bytes}"));
     }
@@ -53,10 +51,10 @@ fn stat(text: &str) -> Option<(f64, u64, f64)> {
     Some(((f64::from(user) + f64::from(system)) / TICKS_PER_SECOND, threads, started / TICKS_PER_SECOND))
 }
 
-/// Parses a `/proc/<pid>/statm` line: virtual and resident bytes.
-fn statm(text: &str) -> Option<(u64, u64)> {
-    let mut fields = text.split_ascii_whitespace().map(|f| f.parse::<u64>().ok());
-    Some((fields.next()?? * PAGE_BYTES, fields.next()?? * PAGE_BYTES))
+/// Parses `/proc/<pid>/status`: virtual and resident bytes. This file counts in KiB. `statm` counts in pages, whose size differs between kernels.
+fn memory(text: &str) -> Option<(u64, u64)> {
+    let kib = |name: &str| text.lines().find_map(|line| line.strip_prefix(name))?.split_ascii_whitespace().next()?.parse::<u64>().ok();
+    Some((kib("VmSize:")? * 1024, kib("VmRSS:")? * 1024))
 }
 
 /// Soft limit of open files in `/proc/<pid>/limits`.
@@ -73,7 +71,7 @@ mod tests {
         let line = "7 (a ) b) S 1 7 7 0 -1 4194560 1 0 0 0 150 50 0 0 20 0 3 0 99 1 1";
         assert_eq!(stat(line), Some((2.0, 3, 0.99)));
         assert_eq!(booted("cpu 1 2\nbtime 1700000000\n"), Some(1_700_000_000.0));
-        assert_eq!(statm("10 2 1 1 0 1 0"), Some((40960, 8192)));
+        assert_eq!(memory("VmPeak:\t   48 kB\nVmSize:\t   40 kB\nVmRSS:\t    8 kB\n"), Some((40960, 8192)));
         assert_eq!(max_fds("Max open files            1024                 4096                 files"), Some(1024));
         assert_eq!(stat("garbage"), None);
     }

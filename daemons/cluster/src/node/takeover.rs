@@ -30,7 +30,7 @@ use crate::limits::{
     ANNOUNCE_STOP_MAX, ASK_AGAIN, BACK_WITHIN, CANNOT_LEAD_MAX, LEADERLESS_MAX, STATE_EVERY, STEP_MAX, STEPS_AT_ONCE, TAKEOVER_EVERY,
     WITHOUT_OTHERS_LEASES,
 };
-use candidates::{Stand, Unfit, is_late, is_lost, patience, stands, successors};
+use candidates::{Stand, Unfit, is_late, is_lost, silence_max, stands, successors};
 
 pub(crate) use candidates::loss;
 
@@ -68,7 +68,7 @@ struct Orphan {
 /// State kept between two rounds.
 #[derive(Debug, Default)]
 struct Watch {
-    /// When the serving node was lost.
+    /// When the serving node was lost, or became late after a restart.
     gone: Option<Instant>,
     /// Groups without a living leader.
     leaderless: HashMap<GroupId, Orphan>,
@@ -155,11 +155,13 @@ impl Takeover {
         }
         let met = watch.met.clone();
         let up = |id: NodeId| met.get(&id).unwrap_or(&began).elapsed();
-        let late = home != *us && is_late(&self.steward.links().seen(home), self.lease) && !self.leads(node_group, home).await;
-        let lost = |id: NodeId| id != *us && (is_lost(&self.steward.links().seen(id), self.lease, up(id)) || (late && id == home));
+        let late = home != *us && is_late(&self.steward.links().seen(home), self.lease);
+        // A late node that leads the node group keeps its turn. The others only stand in the groups that it could not win, and hand them back.
+        let too_late = late && !self.leads(node_group, home).await;
+        let lost = |id: NodeId| id != *us && (is_lost(&self.steward.links().seen(id), self.lease, up(id)) || (too_late && id == home));
         watch.given.retain(|id| groups.iter().any(|group| group.id() == *id && group.is_leader()));
         let gone = lost(home);
-        watch.gone = gone.then(|| watch.gone.unwrap_or_else(Instant::now));
+        watch.gone = (gone || late).then(|| watch.gone.unwrap_or_else(Instant::now));
         let unfit = |id: NodeId| self.unfit(&members, id);
         let successors = successors(&members, |id| !lost(id), unfit);
         let stand = if home == *us { Stand::All } else { stands(&successors, *us, watch.gone.map(|since| since.elapsed())) };
@@ -218,9 +220,8 @@ impl Takeover {
     /// Whether the last known leader of a group is alive, but no longer leads. This happens if it lacks entries after a restart, because the other
     /// nodes then do not elect it.
     async fn has_stopped_leading(&self, group: &Group, leader: Option<NodeId>) -> bool {
-        let silent = leader.and_then(|leader| self.steward.links().seen(leader).silent);
-        let heard = silent.is_some_and(|silent| silent < patience(self.lease, Duration::ZERO));
-        heard && silence(group).await.is_some_and(|silence| silence > 4 * self.lease)
+        let Some(max) = leader.and_then(|leader| silence_max(&self.steward.links().seen(leader), self.lease)) else { return false };
+        silence(group).await.is_some_and(|silence| silence > max)
     }
 
     async fn leads(&self, group: &Group, node: NodeId) -> bool {

@@ -20,7 +20,7 @@ pub(super) enum Stand {
 }
 
 /// Time that a node may be silent before it counts as lost. `back`: length of an absence that it has announced.
-pub(super) fn patience(lease: Duration, back: Duration) -> Duration {
+fn patience(lease: Duration, back: Duration) -> Duration {
     (lease * 8 / 5).max(back)
 }
 
@@ -33,6 +33,12 @@ pub(super) fn is_lost(seen: &Seen, lease: Duration, up: Duration) -> bool {
 /// Whether the cluster daemon of the serving node has restarted, and needs longer to lead its groups than a takeover would take.
 pub(super) fn is_late(seen: &Seen, lease: Duration) -> bool {
     seen.resumes.is_some_and(|(since, back)| since > patience(lease, back))
+}
+
+/// Time that a group waits for a leader whose node is alive. `None`: the node is silent, so [`is_lost`] decides.
+pub(super) fn silence_max(seen: &Seen, lease: Duration) -> Option<Duration> {
+    let is_heard = seen.silent.is_some_and(|silent| silent < patience(lease, Duration::ZERO));
+    is_heard.then(|| if is_late(seen, lease) { lease } else { 4 * lease })
 }
 
 /// The change that declares the clients of a node lost. `None`: this was done before, and the node has no new clients yet.
@@ -97,6 +103,18 @@ mod tests {
         };
         assert!(!late(None) && !late(Some((1_900, 0))) && late(Some((2_100, 0))));
         assert!(!late(Some((14_000, 15_000))) && late(Some((15_001, 15_000))), "a restart that was announced");
+    }
+
+    #[test]
+    fn a_group_waits_no_longer_for_a_restarted_leader_than_for_a_dead_one() {
+        let max = |silent_ms, restarted_ms: Option<u64>| {
+            let resumes = restarted_ms.map(|since_ms| (Duration::from_millis(since_ms), Duration::ZERO));
+            silence_max(&Seen { silent: Some(Duration::from_millis(silent_ms)), resumes, ..Seen::default() }, LEASE)
+        };
+        assert_eq!(max(0, None), Some(4 * LEASE), "a busy leader is not replaced");
+        assert_eq!(max(0, Some(1_900)), Some(4 * LEASE), "it may still win the election");
+        assert_eq!(max(0, Some(2_100)), Some(LEASE));
+        assert_eq!(max(2_100, Some(2_100)), None);
     }
 
     #[test]

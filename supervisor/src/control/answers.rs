@@ -51,7 +51,7 @@ impl Shared {
     }
 
     pub(super) fn instance(&self, snapshot: &Snapshot, view: &InstanceView, age: Duration) -> pb::InstanceStatus {
-        let sample = self.sampler.of(view.pid, view.incarnation, &self.config.exe(view.name.daemon));
+        let sample = self.sampler.of(view.pid, view.incarnation, view.state, &self.config.exe(view.name.daemon));
         let mut pending_restart = Vec::new();
         if sample.binary_changed {
             pending_restart.push("binary".to_owned());

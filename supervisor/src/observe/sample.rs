@@ -11,6 +11,7 @@ use procfs::process::LimitValue;
 use wk_ctl::usage::{Usage, usage};
 
 use crate::engine::proc;
+use crate::table::State;
 
 /// A measurement is reused for this long.
 const FRESH: Duration = Duration::from_millis(500);
@@ -29,28 +30,32 @@ pub struct Sample {
     pub binary_changed: bool,
 }
 
-/// Recent measurements, by process id and incarnation.
+/// Process id, incarnation and state. The state is part of the key because a process that has just been spawned has almost no memory and
+/// no files, and these values must not be reported once it is ready.
+type Key = (u32, u64, State);
+
+/// Recent measurements.
 #[derive(Debug, Default)]
 pub struct Sampler {
-    kept: Mutex<HashMap<(u32, u64), (Instant, Sample)>>,
+    kept: Mutex<HashMap<Key, (Instant, Sample)>>,
 }
 
 impl Sampler {
     /// Measures a process. Empty for pid 0. `incarnation` distinguishes processes that had the same pid.
     #[must_use]
-    pub fn of(&self, pid: u32, incarnation: u64, exe: &Path) -> Sample {
+    pub fn of(&self, pid: u32, incarnation: u64, state: State, exe: &Path) -> Sample {
         if pid == 0 {
             return Sample::default();
         }
         let Ok(mut kept) = self.kept.lock() else { return read(pid, exe) };
-        match kept.get(&(pid, incarnation)) {
+        match kept.get(&(pid, incarnation, state)) {
             Some((at, sample)) if at.elapsed() < FRESH => *sample,
             _ => {
                 if kept.len() >= KEPT_MAX {
                     kept.retain(|_, (at, _)| at.elapsed() < FRESH);
                 }
                 let sample = read(pid, exe);
-                kept.insert((pid, incarnation), (Instant::now(), sample));
+                kept.insert((pid, incarnation, state), (Instant::now(), sample));
                 sample
             }
         }
@@ -81,9 +86,16 @@ mod tests {
         let me = std::process::id();
         let own = fs::read_link("/proc/self/exe").unwrap();
         let sampler = Sampler::default();
-        assert!(!sampler.of(me, 1, &own).binary_changed);
-        assert!(sampler.of(me, 2, Path::new("/bin/sh")).binary_changed);
-        assert!(!sampler.of(me, 1, Path::new("/bin/sh")).binary_changed, "still fresh");
-        assert!(sampler.of(me, 1, &own).fds_max > 0);
+        assert!(!sampler.of(me, 1, State::Ready, &own).binary_changed);
+        assert!(sampler.of(me, 2, State::Ready, Path::new("/bin/sh")).binary_changed);
+        assert!(!sampler.of(me, 1, State::Ready, Path::new("/bin/sh")).binary_changed, "still fresh");
+        assert!(sampler.of(me, 1, State::Ready, &own).fds_max > 0);
+    }
+
+    #[test]
+    fn measures_again_when_the_state_has_changed() {
+        let (me, sampler) = (std::process::id(), Sampler::default());
+        assert!(sampler.of(me, 1, State::Starting, Path::new("/bin/sh")).binary_changed);
+        assert!(!sampler.of(me, 1, State::Ready, Path::new("/proc/self/exe")).binary_changed);
     }
 }

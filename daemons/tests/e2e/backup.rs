@@ -7,11 +7,9 @@ use anyhow::{Context, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use tokio::process::Command;
-use wk_config::Env;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::http::Api;
-use wk_testkit::node::{Node, Options, bin_dir};
+use wk_testkit::node::{Node, Options};
 use wk_testkit::sink::Sink;
 use wk_testkit::until;
 
@@ -220,18 +218,6 @@ async fn increments_are_restored_with_the_full_backup_that_stays_for_them() -> a
         node.must_wkctl(&["restore", full, file, "--data", target]).await?;
         std::fs::remove_dir_all(target)?;
     }
-    // The monthly restore test (`docs/backup.md` §5).
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/try-backup");
-    let path = format!("{}:{}", bin_dir()?.display(), Env::process().get("PATH").unwrap_or_default());
-    let api = api.address().trim_start_matches("http://").to_owned();
-    // Pages for operators refuse requests without a session.
-    let locked = node.address("manager").await?;
-    let failed = Command::new(&script).args([full, last]).env("PATH", &path).env("API", locked).output().await?;
-    let error = String::from_utf8_lossy(&failed.stderr);
-    ensure!(failed.status.code() == Some(1) && error.contains("Set TOKEN"), "{error}");
-    let tried = Command::new(script).args([full, last]).env("PATH", path).env("API", api).output().await?;
-    let (said, error) = (String::from_utf8_lossy(&tried.stdout), String::from_utf8_lossy(&tried.stderr));
-    ensure!(tried.status.success() && said.contains("1 in the backup, 1 in the node that runs"), "{said}{error}");
     drop(node);
     let node = Node::start_restored(&[full, last], &Options::default()).await?;
     let history = node.api().await?.history("ann", "g", 2).await?;

@@ -35,7 +35,7 @@ async fn a_signed_token_logs_in_its_user_until_the_device_is_signed_out() -> any
 
 /// Three users chat: ann with the JS SDK and a second device with the Python SDK, ben with the Python SDK, and cat with the JS SDK.
 #[tokio::test]
-async fn published_sdks_chat() -> anyhow::Result<()> {
+async fn sdk_users_chat() -> anyhow::Result<()> {
     let node = Node::start(&with_tokens()).await?;
     let (api, ws) = (node.api().await?, node.ws().await?);
     for (uid, flag) in [("ann", 1), ("ann", 2), ("ben", 2), ("cat", 1)] {

@@ -65,7 +65,7 @@ fn no_token_in_logs(node: &Node, tokens: &[(&str, String)]) -> anyhow::Result<()
 }
 
 #[tokio::test]
-async fn two_people_chat_without_a_backend_for_reading() -> anyhow::Result<()> {
+async fn sdk_users_chat_without_a_backend_for_reading() -> anyhow::Result<()> {
     let extra = "tokenAuthOn: true\nclients:\n  addr: 127.0.0.1:0\n  editFor: 10m\nlogger:\n  level: 1".into();
     let node = Node::start(&Options { extra }).await?;
     chat(&node).await.map_err(|err| err.context(node.story()))

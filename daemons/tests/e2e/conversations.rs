@@ -36,7 +36,7 @@ async fn conversations(user: &mut User, unread: u64) -> anyhow::Result<Value> {
 }
 
 #[tokio::test]
-async fn published_sdks_show_what_happened_while_they_were_away() -> anyhow::Result<()> {
+async fn sdk_users_see_what_happened_while_they_were_away() -> anyhow::Result<()> {
     let node = Node::start(&Options::default()).await?;
     let (api, ws) = (node.api().await?, node.ws().await?);
     let addr = api.address().to_owned();
@@ -85,7 +85,7 @@ async fn published_sdks_show_what_happened_while_they_were_away() -> anyhow::Res
 }
 
 #[tokio::test]
-async fn a_published_sdk_gets_a_text_word_by_word() -> anyhow::Result<()> {
+async fn sdk_user_gets_a_text_word_by_word() -> anyhow::Result<()> {
     let node = Node::start(&Options::default()).await?;
     let api = node.api().await?;
     let mut cat = User::start(Sdk::Python, "cat").await?;

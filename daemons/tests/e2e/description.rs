@@ -141,7 +141,7 @@ impl Workshop {
 }
 
 #[tokio::test]
-async fn clients_made_of_the_description_send_and_read() -> anyhow::Result<()> {
+async fn sdk_generated_from_the_description_sends_and_reads() -> anyhow::Result<()> {
     let node = Node::start(&Options::default()).await?;
     let api = node.api().await?;
     api.group("g1", &["ann", "ben"]).await?;

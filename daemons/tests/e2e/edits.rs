@@ -111,7 +111,7 @@ impl Person {
 }
 
 #[tokio::test]
-async fn two_people_see_edits_whatever_goes_wrong() -> anyhow::Result<()> {
+async fn sdk_users_see_edits_whatever_goes_wrong() -> anyhow::Result<()> {
     let node = Node::start(&Options::default()).await?;
     chat(&node).await.map_err(|err| err.context(node.story()))
 }
@@ -153,7 +153,7 @@ async fn chat(node: &Node) -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn a_list_of_chats_follows_an_edit_of_the_backend() -> anyhow::Result<()> {
+async fn sdk_list_of_chats_follows_an_edit_of_the_backend() -> anyhow::Result<()> {
     let node = Node::start(&Options::default()).await?;
     let (api, ws) = (node.api().await?, node.ws().await?);
     api.group("g", &["ann", "ben"]).await?;
@@ -232,7 +232,7 @@ async fn all_have(texts: &[String], client: &mut Person, apis: &[Api]) -> anyhow
 }
 
 #[tokio::test]
-async fn a_client_has_the_last_text_of_each_message_whichever_process_dies() -> anyhow::Result<()> {
+async fn sdk_has_the_last_text_of_each_message_whichever_process_dies() -> anyhow::Result<()> {
     let node = Node::start(&Options::default()).await?;
     let all = async {
         let api = node.api().await?;
@@ -252,7 +252,7 @@ async fn a_client_has_the_last_text_of_each_message_whichever_process_dies() -> 
 }
 
 #[tokio::test]
-async fn a_client_has_the_last_text_of_each_message_when_the_serving_node_dies() -> anyhow::Result<()> {
+async fn sdk_has_the_last_text_of_each_message_when_the_serving_node_dies() -> anyhow::Result<()> {
     let _machine = MACHINE.lock().await;
     let [mut first, second, third] = three().await?;
     let all = async {
@@ -294,7 +294,7 @@ async fn ws_of(node: &Node) -> anyhow::Result<SocketAddr> {
 }
 
 #[tokio::test]
-async fn people_see_the_text_that_a_backup_brings_back() -> anyhow::Result<()> {
+async fn sdk_users_see_the_text_that_a_backup_brings_back() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("node.tar");
     let old = Node::start(&Options::default()).await?;

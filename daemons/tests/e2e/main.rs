@@ -1,5 +1,8 @@
-//! Whole-system tests: the real binaries, the published SDKs, real sockets, `kill -9`. Run by `cargo xtask e2e`, which builds the binaries and
-//! sets `WK_BIN_DIR` and `WK_SDK_DIR`.
+//! Tests of whole nodes: the real programs, real sockets, `kill -9`. `scripts/test` and `cargo xtask e2e` build the programs and set
+//! `WK_BIN_DIR`.
+//!
+//! `scripts/test` finds the tests that need other programs by their names, and runs them as separate parts: functions that begin with
+//! `sdk_` and the module `samples` (Python, Node.js, curl), the module `plugins` (Go), and the module `prometheus`.
 
 mod adopt;
 mod alerts;

@@ -120,7 +120,7 @@ async fn users_of_the_first_release_have_conversations() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn a_command_that_a_master_device_got_does_not_wait_any_more() -> anyhow::Result<()> {
+async fn sdk_on_a_master_device_ends_the_wait_of_a_command() -> anyhow::Result<()> {
     let node = Node::start(&Options { extra: "tokenAuthOn: true".to_owned() }).await?;
     let (api, ws) = (node.api().await?, node.ws().await?);
     api.group("g1", &["ann", "ben", "cat"]).await?;

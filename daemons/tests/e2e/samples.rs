@@ -9,10 +9,12 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::process::Command;
-use wk_testkit::node::{Node, Options};
+use wk_config::Env;
+use wk_testkit::node::{Node, Options, bin_dir};
 use wk_testkit::place::Place;
 use wk_testkit::sdk::{Sdk, User};
 
+use crate::backup::backup;
 use crate::edits::edit;
 
 /// Returns the text of a file in this repository.
@@ -130,6 +132,32 @@ async fn phones_learn_of_the_printed_edits_from_the_printed_backend() -> anyhow:
     edit(&api, "ann", ("team", 2), &ids[0], 1, &json!(["no object"])).await?;
     ensure!(changes(&json!(0)).await?.len() == 2, "one odd payload hides no other change");
     ensure!(changes_for("eve", &json!(0)).await.is_err(), "a stranger gets nothing");
+    Ok(())
+}
+
+/// The monthly restore test (`docs/backup.md` §5).
+#[tokio::test]
+async fn try_backup_compares_a_restored_increment_with_the_running_node() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (full, increment) = (dir.path().join("full.tar"), dir.path().join("increment.tar"));
+    let node = Node::start(&Options::default()).await?;
+    let api = node.api().await?;
+    api.group("g", &["ann"]).await?;
+    backup(&node, &full, &[]).await?;
+    api.must("/message/send", &json!({"from_uid": "ann", "channel_id": "g", "channel_type": 2, "payload": STANDARD.encode("hi")})).await?;
+    backup(&node, &increment, &["--since", full.to_str().context("a path")?]).await?;
+
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/try-backup");
+    let path = format!("{}:{}", bin_dir()?.display(), Env::process().get("PATH").unwrap_or_default());
+    let try_backup = |address: String| Command::new(&script).args([&full, &increment]).env("PATH", &path).env("API", address).output();
+    // The manager's port refuses requests without a session.
+    let refused = try_backup(node.address("manager").await?).await?;
+    ensure!(refused.status.code() == Some(1) && String::from_utf8_lossy(&refused.stderr).contains("Set TOKEN"), "{refused:?}");
+    let tried = try_backup(node.address("api").await?).await?;
+    ensure!(
+        tried.status.success() && String::from_utf8_lossy(&tried.stdout).contains("1 in the backup, 1 in the node that runs"),
+        "{tried:?}"
+    );
     Ok(())
 }
 

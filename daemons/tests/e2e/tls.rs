@@ -31,7 +31,7 @@ async fn chat(ann: &mut User, ben: &mut User, text: &str) -> anyhow::Result<()> 
 }
 
 #[tokio::test]
-async fn people_chat_through_a_change_of_certificates() -> anyhow::Result<()> {
+async fn sdk_users_chat_through_a_change_of_certificates() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let chain = dir.path().join("chain.pem");
     let key = dir.path().join("key.pem");

@@ -182,7 +182,7 @@ async fn workers_keep_notices_while_the_api_is_away() -> anyhow::Result<()> {
 
 /// Backends check signatures with a Standard Webhooks library, also while the secret is being changed.
 #[tokio::test]
-async fn a_published_library_accepts_the_signatures() -> anyhow::Result<()> {
+async fn sdk_of_standard_webhooks_accepts_the_signatures() -> anyhow::Result<()> {
     let (old, new) = ("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "whsec_Ls5CqbWhZjqFxvEGr4mMTmnHGrTJQXDh");
     let (plain, signed) = (Sink::start().await?, Sink::start().await?);
     let endpoint = format!("name: shop\n      url: \"{}\"\n      secret: [{old}, {new}]\n      batch: true", signed.url());

@@ -1,4 +1,6 @@
 //! Drivers for the published SDKs. Each user is a child process that reads commands and writes one JSON object per event.
+//!
+//! The name of a test that uses them must begin with `sdk_`. `scripts/test` sets `WK_SDK_DIR` only for the parts that need it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use crate::build::{Profile, programs};
 use crate::e2e::sdks;
-use crate::steps::loud;
+use crate::steps::{attempt, loud};
 use crate::workspace::root;
 
 #[derive(Debug, clap::Args)]
@@ -16,6 +16,9 @@ pub(crate) struct Options {
     /// Only this profile: plain, auth, crash or stress
     #[arg(long)]
     profile: Option<String>,
+    /// Repeat a failed comparison once, and report it as flaky if it then passes
+    #[arg(long)]
+    retry: bool,
 }
 
 /// Builds the programs and runs the comparison. It uses the Python environment that `scripts/sdks` prepares.
@@ -30,5 +33,5 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
             command.args([flag, value]);
         }
     }
-    loud(&mut command)
+    attempt("judge", options.retry, || loud(&mut command))
 }

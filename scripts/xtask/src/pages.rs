@@ -1,13 +1,17 @@
 //! Tests the pages of a node in a real browser (`daemons/api/tests/pages`), and checks the types in all their scripts.
 
+use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+use std::time::Instant;
 
 use anyhow::{Context, ensure};
 
 use crate::build::{Profile, programs};
 use crate::e2e::sdks;
-use crate::steps::loud;
+use crate::steps::{attempt, loud, quiet, report};
 use crate::workspace::root;
 
 #[derive(Debug, clap::Args)]
@@ -18,6 +22,9 @@ pub(crate) struct Options {
     /// Only tests whose names match this regular expression
     #[arg(long)]
     test: Option<String>,
+    /// Repeat a failed file once, and report it as flaky if it then passes
+    #[arg(long)]
+    retry: bool,
 }
 
 /// Arguments for the type checker. It checks the scripts as they are, without a build step. Scripts of a page can use the browser, and
@@ -37,7 +44,7 @@ const TYPES: [&str; 12] = [
     "nodenext",
 ];
 
-/// Builds the programs, checks the scripts, and runs the tests one after another.
+/// Builds the programs, checks the scripts, and runs one file of tests for each core.
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let root = root();
     let (bin_dir, sdk) = (programs(&root, Profile::Dev, &[])?, PathBuf::from(sdks(&root)?));
@@ -58,13 +65,39 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         name.ends_with(".test.mjs") && options.only.as_ref().is_none_or(|only| name.contains(only.as_str()))
     };
-    let files: Vec<PathBuf> = scripts(&tests)?.into_iter().filter(wanted).collect();
+    let mut files: Vec<PathBuf> = scripts(&tests)?.into_iter().filter(wanted).collect();
     ensure!(!files.is_empty(), "no file of {} has this in its name", tests.display());
-    let mut command = node("");
-    // Every wait in the tests has its own deadline. This timeout ends tests that hang anyway. Unit: ms.
-    command.args(["--test", "--test-concurrency=1", "--test-reporter=spec", "--test-timeout=1800000"]);
-    command.args(options.test.iter().map(|name| format!("--test-name-pattern={name}"))).args(files);
-    loud(command.env("WK_BIN_DIR", bin_dir).env("WK_SDK_DIR", &sdk))
+    // Start the largest files first, so that no core is idle at the end.
+    files.sort_by_cached_key(|file| Reverse(file.metadata().map_or(0, |metadata| metadata.len())));
+    in_parallel(&files, |name, file| {
+        let mut command = node("");
+        // Every wait in the tests has its own deadline. This timeout ends tests that hang anyway. Unit: ms.
+        command.args(["--test", "--test-reporter=spec", "--test-timeout=1200000"]);
+        command.args(options.test.iter().map(|name| format!("--test-name-pattern={name}"))).arg(file);
+        command.env("WK_BIN_DIR", &bin_dir).env("WK_SDK_DIR", &sdk);
+        attempt(name, options.retry, || quiet(&mut command))
+    })
+}
+
+/// Calls `test` with the name and path of each file, on one thread for each core, and reports the results.
+fn in_parallel(files: &[PathBuf], test: impl Fn(&str, &Path) -> anyhow::Result<()> + Sync) -> anyhow::Result<()> {
+    let (next, failed) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let work = || {
+        while let Some(file) = files.get(next.fetch_add(1, Ordering::Relaxed)) {
+            let (name, started) = (file.file_name().unwrap_or_default().to_string_lossy(), Instant::now());
+            let outcome = test(&name, file);
+            report(&name, started, &outcome);
+            failed.fetch_add(usize::from(outcome.is_err()), Ordering::Relaxed);
+        }
+    };
+    thread::scope(|scope| {
+        for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(work);
+        }
+    });
+    let failed = failed.into_inner();
+    ensure!(failed == 0, "{failed} of {} files failed", files.len());
+    Ok(())
 }
 
 /// Scripts in a folder and its subfolders, sorted by name.

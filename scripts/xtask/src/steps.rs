@@ -30,14 +30,10 @@ impl Steps {
         let spinner = spinner(name);
         let outcome = step();
         spinner.finish_and_clear();
-        let took = started.elapsed();
+        report(name, started, &outcome);
         self.done += 1;
-        match outcome {
-            Ok(()) => say(&format!("  ok    {name} ({:.1} s)", took.as_secs_f64())),
-            Err(err) => {
-                say(&format!("  FAIL  {name} ({:.1} s)\n{err:#}", took.as_secs_f64()));
-                self.failed.push(name.to_owned());
-            }
+        if outcome.is_err() {
+            self.failed.push(name.to_owned());
         }
     }
 
@@ -49,6 +45,27 @@ impl Steps {
         }
         bail!("{} of {} checks failed: {}", self.failed.len(), self.done, self.failed.join(", "))
     }
+}
+
+/// Prints the result of a step and its time.
+pub(crate) fn report(name: &str, started: Instant, outcome: &anyhow::Result<()>) {
+    let seconds = started.elapsed().as_secs_f64();
+    match outcome {
+        Ok(()) => say(&format!("  ok    {name} ({seconds:.1} s)")),
+        Err(err) => say(&format!("  FAIL  {name} ({seconds:.1} s)\n{err:#}")),
+    }
+}
+
+/// Runs a test of a whole node. With `retry`, a failed test is repeated once. If it then passes, a line reports it as flaky in the same way
+/// as nextest does, and `scripts/test` lists it in its summary.
+pub(crate) fn attempt(name: &str, retry: bool, mut test: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    match test() {
+        Err(err) if retry => say(&format!("  FAIL  {name}, first attempt\n{err:#}")),
+        outcome => return outcome,
+    }
+    test()?;
+    say(&format!("  FLAKY {name}"));
+    Ok(())
 }
 
 /// A spinner with the elapsed time. Without a terminal, prints a plain line.
@@ -109,4 +126,28 @@ pub(crate) fn loud(command: &mut Command) -> anyhow::Result<()> {
 fn shown(command: &Command) -> String {
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     words.map(OsStr::to_string_lossy).collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs a test that fails this many times. Returns whether it passed in the end, and the number of attempts.
+    fn after_failures(failures: u32, retry: bool) -> (bool, u32) {
+        let mut attempts = 0;
+        let outcome = attempt("example", retry, || {
+            attempts += 1;
+            anyhow::ensure!(attempts > failures, "attempt {attempts}");
+            Ok(())
+        });
+        (outcome.is_ok(), attempts)
+    }
+
+    #[test]
+    fn a_failed_test_is_repeated_once_and_only_on_request() {
+        assert_eq!(after_failures(0, true), (true, 1));
+        assert_eq!(after_failures(1, true), (true, 2));
+        assert_eq!(after_failures(2, true), (false, 2));
+        assert_eq!(after_failures(1, false), (false, 1));
+    }
 }

@@ -21,13 +21,39 @@ const axe = readFileSync(packages.resolve('axe-core/axe.min.js'), 'utf8');
 export const PASSWORDS = { ann: 'pwd', guest: 'guest', clerk: 'clerk' };
 const RIGHTS = { ann: '*', guest: '[*:r]', clerk: '[*:r,texts:none]' };
 
-/** Ports that no process uses now. All are held until the last one is found, so that none comes twice. */
+/** Listens on a port. Resolves to the server, or to nothing if the port is taken. */
+const listen = (port) => new Promise((done) => {
+  const server = createServer().once('error', () => done(undefined)).listen(port, '127.0.0.1', () => done(server));
+});
+
+/**
+ * Reserves a block of ports for this process, by listening on the first of them until the process ends. Files of tests run in parallel, so a port
+ * must stay free until a node binds it. The blocks are below the ephemeral range, which the kernel assigns to other programs.
+ */
+async function reservePorts() {
+  const size = 200;
+  for (let first = 12000; first < 20000; first += size) {
+    const lock = await listen(first);
+    if (!lock) continue;
+    lock.unref();
+    return Array.from({ length: size - 1 }, (_, n) => first + 1 + n);
+  }
+  throw new Error('no block of ports is free');
+}
+
+const unusedPorts = await reservePorts();
+
+/** Ports that no process uses. None is returned twice. */
 export async function freePorts(count) {
-  const servers = await Promise.all(Array.from({ length: count }, () => new Promise((done) => {
-    const server = createServer().listen(0, '127.0.0.1', () => done(server));
-  })));
-  const ports = servers.map((server) => server.address().port);
-  await Promise.all(servers.map((server) => new Promise((done) => server.close(done))));
+  const ports = [];
+  while (ports.length < count) {
+    const port = unusedPorts.shift();
+    assert.ok(port, 'the reserved ports are used up');
+    const probe = await listen(port);
+    if (!probe) continue;
+    await new Promise((done) => probe.close(done));
+    ports.push(port);
+  }
   return ports;
 }
 
@@ -125,11 +151,12 @@ export class Node {
 }
 
 function found() {
-  const names = ['chromium', 'chromium-browser', 'google-chrome', 'google-chrome-stable'];
-  const all = (process.env.PATH ?? '').split(delimiter).flatMap((folder) => names.map((name) => join(folder, name)));
+  // The headless shell has the same engine, and needs half the CPU time.
+  const names = ['chromium-headless-shell', 'chromium', 'chromium-browser', 'google-chrome', 'google-chrome-stable'];
+  const all = names.flatMap((name) => (process.env.PATH ?? '').split(delimiter).map((folder) => join(folder, name)));
   const there = (path) => { try { accessSync(path, constants.X_OK); return true; } catch { return false; } };
   const path = process.env.WK_CHROMIUM ?? all.find(there);
-  if (!path) throw new Error('no Chromium: install the package chromium, or name a browser with WK_CHROMIUM');
+  if (!path) throw new Error('no Chromium: install the package chromium-headless-shell, or name a browser with WK_CHROMIUM');
   return path;
 }
 

@@ -18,7 +18,7 @@ const WIDTH: usize = 240;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Output of `cargo test`, of the pages' tests or of a `cargo xtask` command
+    /// Output of a part of `scripts/test`
     file: PathBuf,
 }
 
@@ -37,16 +37,15 @@ fn read(file: &Path) -> anyhow::Result<String> {
 fn of(output: &str) -> String {
     let lines: Vec<&str> = output.lines().collect();
     let (mut found, mut open) = (Vec::new(), None);
+    // After its line "Summary", nextest repeats the names of the failed tests. If it is called again, a line "Starting" follows.
+    let mut in_summary = false;
     for (at, line) in lines.iter().enumerate() {
-        if *line == "FAILED" {
-            // This test prints its own failure. The line with its name comes before it.
-            open = lines[..at].iter().rposition(|line| line.starts_with("test "));
-        }
+        in_summary = has_status(line, "Summary") || (in_summary && !has_status(line, "Starting"));
         if let Some(start) = open.filter(|_| begins(line) || ends(line)) {
             found.push(short(&lines[start..at]));
             open = None;
         }
-        if begins(line) {
+        if begins(line) && !in_summary {
             open = Some(at);
         }
     }
@@ -63,15 +62,28 @@ fn of(output: &str) -> String {
     found.join("\n\n")
 }
 
+/// Whether nextest reports this status in a line, as in `  TRY 1 FAIL [   0.1s] name`.
+fn has_status(line: &str, status: &str) -> bool {
+    let mut words = line.split_whitespace().skip_while(|word| *word == "TRY" || word.parse::<u8>().is_ok());
+    words.next() == Some(status) && words.next().is_some_and(|word| word.starts_with('[') || word.parse::<u32>().is_ok())
+}
+
 /// Whether a failure begins here: of a Rust test, of a page test, or of a check.
 fn begins(line: &str) -> bool {
-    (line.starts_with("---- ") && line.ends_with(" ----")) || line.starts_with("test at ") || line.starts_with("  FAIL  ")
+    let failed = ["FAIL", "TIMEOUT", "TMT", "SIGABRT", "ABRT", "SIGSEGV", "SEGV"];
+    failed.iter().any(|status| has_status(line, status)) || line.starts_with("test at ") || line.starts_with("  FAIL  ")
 }
 
 /// Whether this line ends a failure, because something else begins.
 fn ends(line: &str) -> bool {
-    let others = ["  ok    ", "  ...   ", "  warn  ", "test result: "];
-    line == "failures:" || line == "FAILED" || others.iter().any(|start| line.starts_with(start))
+    let steps = ["  ok    ", "  ...   ", "  warn  ", "  FLAKY ", "────"];
+    steps.iter().any(|start| line.starts_with(start)) || ["PASS", "SLOW", "LEAK"].iter().any(|status| has_status(line, status))
+}
+
+/// Whether a line is one that the test harness prints around every test.
+fn is_boilerplate(text: &str) -> bool {
+    let starts = ["at ", "note: ", "running 1 test", "failures:", "test result: ", "stdout ──", "stderr ──"];
+    text.is_empty() || starts.iter().any(|start| text.starts_with(start)) || text.ends_with(" ... FAILED")
 }
 
 /// First and last lines of a failure, without backtraces.
@@ -81,7 +93,7 @@ fn short(lines: &[&str]) -> String {
     for line in lines {
         let text = line.trim();
         in_frames = text.eq_ignore_ascii_case("stack backtrace:") || (in_frames && is_frame(text));
-        if !in_frames && !text.is_empty() && !text.starts_with("at ") && !text.starts_with("note: ") {
+        if !in_frames && !is_boilerplate(text) {
             words.push(line.chars().take(WIDTH).collect());
         }
     }

@@ -39,11 +39,7 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Checks format, lints, documentation, layers, unsafe code, licences, duplicates, file lengths and metrics
-    Check {
-        /// Only the rules that need no compiler
-        #[arg(long)]
-        quick: bool,
-    },
+    Check(check::Options),
     /// Formats, applies what clippy can fix, and writes the tables of metrics
     Fix,
     /// Whole-system tests with the real binaries (development profile) and the published SDKs
@@ -74,7 +70,7 @@ enum Command {
 
 fn main() -> ExitCode {
     let outcome = match Cli::parse().command {
-        Command::Check { quick } => check::check(quick),
+        Command::Check(options) => check::check(&options),
         Command::Fix => check::fix(),
         Command::E2e(options) => e2e::run(&options),
         Command::Judge(options) => judge::run(&options),

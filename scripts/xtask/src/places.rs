@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 
-use crate::build::{Profile, folder, target};
+use crate::build::{Profile, folder};
 use crate::container::{Image, Node, Setup};
 use crate::debian::{self, BARE};
 use crate::steps::{Steps, quiet};
@@ -20,8 +20,6 @@ mod machine;
 
 use machine::{Bind, Machine};
 
-/// Build variables that are passed to the bare machine. With different values, everything would be built again.
-const SETTINGS: [&str; 2] = ["CARGO_INCREMENTAL", "CARGO_PROFILE_DEV_DEBUG"];
 /// Checks the files of a release, installs the package with its dependencies, and starts the node as its own user, without systemd.
 const PACKAGE: &str = "export DEBIAN_FRONTEND=noninteractive
 cd /in && sha256sum --check --ignore-missing SHA256SUMS
@@ -45,9 +43,6 @@ pub(crate) struct Options {
     /// Use optimised programs, as `scripts/up` builds them by default
     #[arg(long)]
     release: bool,
-    /// For a fresh clone: build in its target folder, so that later builds can reuse the result
-    #[arg(long)]
-    first: bool,
 }
 
 /// Tests all ways.
@@ -58,7 +53,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let work = tempfile::tempdir()?;
     let chat = Chat::new(&root)?;
     // Use a separate target folder, because existing build results could hide missing parts.
-    let target = if options.first { target(&root) } else { cache.join("target-bare") };
+    let target = cache.join("target-bare");
     std::fs::create_dir_all(&target)?;
     let (target, profile) = (target.canonicalize()?, if options.release { Profile::Up } else { Profile::Dev });
     let tree = debian::tree(BARE)?;
@@ -85,14 +80,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
 
 /// Script that starts a node from source. Source and target folder have the same paths as outside, because build results contain them.
 fn source(root: &Path, target: &Path, profile: Profile) -> String {
-    let mut script = format!("export CARGO_TARGET_DIR='{}'\n", target.display());
-    for name in SETTINGS {
-        #[expect(clippy::disallowed_methods, reason = "variables of the build, not of a daemon")]
-        let value = std::env::var(name);
-        script.extend(value.map(|value| format!("export {name}='{value}'\n")));
-    }
     let dev = if profile == Profile::Dev { " --dev" } else { "" };
-    format!("{script}'{}/scripts/up' --detach{dev}", root.display())
+    format!("CARGO_TARGET_DIR='{}' CARGO_INCREMENTAL=0 '{}/scripts/up' --detach{dev}", target.display(), root.display())
 }
 
 /// Folders of this machine that a build needs: source, Rust, crates, target folder, and RocksDB, which is built once per machine.

@@ -2,66 +2,64 @@ use super::*;
 
 #[test]
 fn a_failed_test_says_what_it_expected_and_no_backtrace() {
-    let output = "test a::b ... FAILED
-test a::c ... ok
+    let output = "    Starting 3 tests across 1 binary
+        FAIL [   0.010s] (1/3) a b
+  stdout ───
 
-failures:
+    running 1 test
+    test b ... FAILED
 
----- a::b stdout ----
+    failures:
 
-thread 'a::b' (12) panicked at src/a.rs:7:5:
-assertion `left == right` failed: in order
-  left: 51
- right: 1
-stack backtrace:
-   0: __rustc::rust_begin_unwind
-             at /rustc/1/library/std/src/panicking.rs:689:5
-   1: a::b
-note: Some details are omitted, run with `RUST_BACKTRACE=full` for a verbose backtrace.
+    test result: FAILED. 0 passed; 1 failed; 0 ignored; 0 measured; 2 filtered out; finished in 0.00s
 
----- a::d stdout ----
-Error: no answer
+  stderr ───
+    thread 'b' (12) panicked at src/a.rs:7:5:
+    assertion `left == right` failed: in order
+    stack backtrace:
+       0: __rustc::rust_begin_unwind
+                 at /rustc/1/library/std/src/panicking.rs:689:5
+    note: Some details are omitted, run with `RUST_BACKTRACE=full` for a verbose backtrace.
 
-Caused by:
-    0: the socket
-    1: connection refused
+        PASS [   0.010s] (2/3) a c
+  TRY 1 FAIL [   0.010s] (───) a d
+  stderr ───
+    Error: no answer
 
-Stack backtrace:
-   0: anyhow::error
+    Caused by:
+        0: the socket
 
-failures:
-    a::b
-    a::d
+    Stack backtrace:
+       0: anyhow::error
 
-test result: FAILED. 1 passed; 2 failed; 0 ignored; 0 measured; 0 filtered out; finished in 0.00s
-
-error: test failed, to rerun pass `-p a --lib`
+  TRY 2 PASS [   0.010s] (3/3) a d
+────────────
+     Summary [   0.030s] 3 tests run: 2 passed (1 flaky), 1 failed, 0 skipped
+   FLAKY 2/2 [   0.010s] (3/3) a d
+        FAIL [   0.010s] (1/3) a b
+error: test run failed
 ";
     assert_eq!(
         of(output),
-        "---- a::b stdout ----
-thread 'a::b' (12) panicked at src/a.rs:7:5:
-assertion `left == right` failed: in order
-  left: 51
- right: 1
+        "        FAIL [   0.010s] (1/3) a b
+    thread 'b' (12) panicked at src/a.rs:7:5:
+    assertion `left == right` failed: in order
 
----- a::d stdout ----
-Error: no answer
-Caused by:
-    0: the socket
-    1: connection refused"
+  TRY 1 FAIL [   0.010s] (───) a d
+    Error: no answer
+    Caused by:
+        0: the socket"
     );
 }
 
 #[test]
 fn what_a_node_has_printed_is_left_out() {
     let story: String = (0..500).map(|n| format!("line {n}\n")).collect();
-    let output = format!(
-        "test calm ... 3 rounds\nok\ntest kills ... 6 rounds\nError: repeat with: this\n{story}VIOLATION: not delivered\nFAILED\ntest next ... ok\n"
-    );
-    let short = of(&output);
-    assert!(short.starts_with("test kills ... 6 rounds\nError: repeat with: this\nline 0\n"), "{short}");
-    assert!(short.ends_with("line 499\nVIOLATION: not delivered") && short.lines().count() == FIRST + 1 + LAST, "{short}");
+    let passed = "  Summary [1s] 1 test run: 1 passed\n  Starting 1 test\n";
+    let short = of(&format!("{passed} FAIL [1s] kills\nError: repeat with: this\n{story}VIOLATION: not delivered\n PASS [1s] next\n"));
+    assert!(short.starts_with(" FAIL [1s] kills\nError: repeat with: this\nline 0\n"), "{short}");
+    assert!(short.ends_with("line 499\nVIOLATION: not delivered"), "{short}");
+    assert_eq!(short.lines().count(), FIRST + 1 + LAST, "{short}");
 }
 
 #[test]

@@ -68,10 +68,8 @@ impl Machine {
             clients.get_or_insert(address);
         }
         command.arg("--setenv=HOME=/root");
-        // Also apply the niceness to the scheduler group of the machine, so that a run with `nice` keeps its low priority. The `cat` at the
-        // end keeps a detached node alive until this process ends, which closes the input.
-        let patient = "nice >/proc/self/autogroup 2>/dev/null";
-        command.args(["/bin/bash", "-c", &format!("{patient}; (set -e\n{script}\n) </dev/null && cat")]);
+        // The `cat` at the end keeps a detached node alive until this process ends, which closes the input.
+        command.args(["/bin/bash", "-c", &format!("(set -e\n{script}\n) </dev/null && cat")]);
         let child = command.stdin(Stdio::piped()).stdout(log.reopen()?).stderr(log.reopen()?).spawn().context("run systemd-nspawn")?;
         let mut machine = Self { child, clients: clients.context("no address")?, log };
         machine.wait(patience)?;

@@ -1,0 +1,30 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  # Has no cache, so it also tests the first run on a new machine.
+  all:
+    runs-on: ubuntu-latest
+    timeout-minutes: 180
+    # Debian 12. The tests create namespaces, control groups and loop devices, and start containers.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --volume /dev:/dev
+    env:
+      # Other storms every night. A storm that fails prints the command that repeats it.
+      WK_STORM_SEED: ${{ github.run_number }}
+    steps:
+      - uses: actions/checkout@v4
+      - run: ./scripts/test --all
+      - if: always()
+        uses: actions/upload-artifact@v4
+        with:
+          name: test-logs
+          path: target/test-logs

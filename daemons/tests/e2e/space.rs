@@ -104,7 +104,7 @@ async fn shows_what_is_there(api: &Api) -> anyhow::Result<()> {
     // Retention may remove more messages between two answers.
     loop {
         let answer = api.must("/conversation/sync", &json!({"uid": "ben", "msg_count": 2})).await?;
-        let mut different = Vec::new();
+        let (mut different, mut empty) = (Vec::new(), 0);
         for n in 0..GROUPS {
             let id = format!("g{n}");
             let oldest =
@@ -113,10 +113,14 @@ async fn shows_what_is_there(api: &Api) -> anyhow::Result<()> {
             let shown = answer.as_array().context("conversations")?.iter().find(|conversation| conversation["channel_id"] == id.as_str());
             let newest = shown.map_or(0, |shown| seq(&shown["recents"][0]));
             let unread = shown.map_or(0, |shown| shown["unread"].as_u64().unwrap_or(0));
-            if newest == 0 || unread != newest + 1 - seq(&oldest) {
+            // The limit removes the oldest messages of all groups, so a group whose writer has finished early may have none left.
+            empty += usize::from(oldest.is_null());
+            let agrees = if oldest.is_null() { (newest, unread) == (0, 0) } else { newest > 0 && unread + seq(&oldest) == newest + 1 };
+            if !agrees {
                 different.push((id, seq(&oldest), newest, unread));
             }
         }
+        anyhow::ensure!(empty < GROUPS, "retention has removed all messages");
         if different.is_empty() {
             return Ok(());
         }

@@ -18,7 +18,7 @@ pub(crate) static MACHINE: Mutex<()> = Mutex::const_new(());
 const TOKEN: &str = "token: sixteen letters.";
 /// Raft timeouts so long that a busy machine does not lose its leader.
 const CALM: &str = "raft:\n  heartbeat: 500ms\n  electionMin: 2s\n  electionMax: 5s\n";
-/// Few groups, because unoptimized programs need much time for each.
+/// Few groups, because the programs of the development profile need much time for each.
 const FEW: &str = "slotGroupCount: 4";
 
 /// Returns ports for other nodes. The kernel does not use this range for outgoing connections.

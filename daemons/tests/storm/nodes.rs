@@ -53,7 +53,7 @@ const FAULTS: [Fault; 22] = [
 const DEATHS: [Fault; NODES] = [Fault::KillNode(0), Fault::KillNode(1), Fault::KillNode(2)];
 /// Longest time without an acknowledgement, unless `WK_STORM_LIMIT_MS` is set. Unit: ms.
 const LIMIT_MS: u64 = 5_000;
-/// The limit for unoptimized programs. Three such nodes use two cores completely, so this limit only checks that another node takes over at all.
+/// The limit for the development profile. Three such nodes can use two cores completely, so it only checks that another node takes over.
 const LIMIT_DEV_MS: u64 = 30_000;
 /// Every source must get an acknowledgement within this time after a fault.
 const FLOW_WITHIN: Duration = Duration::from_secs(90);

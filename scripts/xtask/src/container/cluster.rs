@@ -14,7 +14,7 @@ use super::{Image, Node, Setup, send, stored};
 use crate::workspace::root;
 
 const FILE: &str = "compose.cluster.yaml";
-/// Longest time until another node serves, on a busy machine with unoptimised programs.
+/// Longest time until another node serves, on a busy machine with the development profile.
 const SERVED_WITHIN: Duration = Duration::from_secs(30);
 /// Pause between two checks.
 const LOOK: Duration = Duration::from_millis(100);

@@ -25,24 +25,32 @@ export class Backend {
   address(path, query = {}) { return `${path}?${new URLSearchParams(query)}`; }
 
   /** Asks until there is an answer: the part that answers may be restarting. A refusal is final. `again`: false for what is done now or not at all. */
-  async #ask(method, path, query, again = true) {
+  async #ask(method, path, query, { body = undefined, again = true } = {}) {
     const signal = again ? undefined : AbortSignal.timeout(NOW_WITHIN);
     for (let wait = 200; ; wait = Math.min(wait * 2, 3000)) {
-      const answer = await fetch(this.address(path, query), { method, signal, headers: { Authorization: `Bearer ${this.key}` } }).catch(() => null);
+      const headers = { Authorization: `Bearer ${this.key}` };
+      const answer = await fetch(this.address(path, query), { method, signal, headers, body: JSON.stringify(body) }).catch(() => null);
       if (answer?.ok) return answer.status === 204 ? null : answer.json();
       // The page begins anew; nobody waits for an answer.
       if (answer?.status === 401) { this.over(); return new Promise(() => {}); }
-      if (answer?.status === 403 || !again) throw Object.assign(new Error(path), { status: answer?.status });
+      const code = (await answer?.json().catch(() => null))?.code;
+      if (answer?.status === 403 || (code && answer.status < 500) || !again) throw Object.assign(new Error(path), { code });
       await pause(wait);
     }
   }
 
   conversations(who) { return this.#ask('GET', 'conversations', { who }); }
   history(who, talk, from) { return this.#ask('GET', 'history', { who, with: talk, from }); }
-  read(who, talk) { return this.#ask('POST', 'read', { who, with: talk }); }
+  read(who, talk, to) { return this.#ask('POST', 'read', { who, with: talk, to }); }
+  // These three take the bodies of the HTTP API. The backend adds the user and the channel.
+  update(who, talk, body) { return this.#ask('POST', 'message/update', { who, with: talk }, { body }); }
+  updates(who, talk, body) { return this.#ask('POST', 'channel/messageupdates', { who, with: talk }, { body }); }
+  readers(who, talk, body) { return this.#ask('POST', 'message/readers', { who, with: talk }, { body }); }
+  assistantReads(to) { return this.#ask('POST', 'assistant/read', { to }); }
   ask(who) { return this.#ask('POST', 'ask', { who, lang: document.documentElement.lang }); }
   /** `seconds`: for which it stays dead. */
-  kill(part, seconds) { return this.#ask('POST', 'kill', { part, seconds }, false); }
+  kill(part, seconds) { return this.#ask('POST', 'kill', { part, seconds }, { again: false }); }
+  revive(part) { return this.#ask('POST', 'revive', { part }, { again: false }); }
 
   /**
    * Calls back with the states of the server's parts, now and at each change. Not by an `EventSource` that stays open: a browser has six plain

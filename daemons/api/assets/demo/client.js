@@ -8,11 +8,12 @@ const PING_EVERY = 25_000;
 const ANSWER_WITHIN = 8_000;
 
 const decoder = new TextDecoder();
+export const decodeText = (base64) => decoder.decode(Uint8Array.from(atob(base64), (char) => char.charCodeAt(0)));
 /** Payloads come in base64 of UTF-8; ours are JSON. */
 export const decode = (base64) => {
-  const text = decoder.decode(Uint8Array.from(atob(base64), (char) => char.charCodeAt(0)));
-  try { return JSON.parse(text); } catch { return {}; }
+  try { return JSON.parse(decodeText(base64)) ?? {}; } catch { return {}; }
 };
+export const encode = (payload) => btoa(String.fromCharCode(...new TextEncoder().encode(JSON.stringify(payload))));
 
 export class Client {
   #addresses; #login; #on;

@@ -41,13 +41,35 @@ function over() { sessionStorage.clear(); location.reload(); }
 
 function scenes(ann, ben, server) {
   const look = (key) => { ann.show(key === 'dm' ? 'ben' : key); if (key === 'dm') ben.show('ann'); };
+  // On a phone the scene would play behind another tab.
+  const watchAnn = () => $('.who [data-view="ann"]').click();
   return {
-    async kill() {
+    kill() {
       look('dm');
-      if (!await server.kill('worker.channel')) return false;
       const text = say('Written while the part that orders our messages was dead.', '这条消息写于负责排序的进程被终止时。');
-      ann.say('ben', payloads.text(text));
-      return true;
+      return server.whileDead('worker.channel', () => ann.say('ben', payloads.text(text)));
+    },
+    async edit() {
+      look('dm');
+      watchAnn();
+      const no = ann.say('ben', payloads.text(say('The door code is 4171.', '门禁密码是 4171。')));
+      const line = () => ann.talks.ben.lines.find((one) => one.no === no);
+      await until(() => line()?.seq);
+      await pause(1500);
+      await ann.edit('ben', line(), payloads.text(say('The door code is 4711.', '门禁密码是 4711。')));
+      await pause(2000);
+      await ann.recall('ben', line());
+    },
+    async readers() {
+      ben.show('ann');
+      look('team');
+      watchAnn();
+      const no = ann.say('team', payloads.text(say('Who has seen the release notes?', '谁看过发布说明了？'))), { team } = ann.talks;
+      await until(() => team.readers?.readed_count && team.readers.message_seq >= team.lines.find((one) => one.no === no).seq);
+      await pause(1500);
+      ben.show('team');
+      // On a phone nobody sees Ben's screen, so he would read nothing.
+      ben.read('team');
     },
     async off() {
       look('dm');
@@ -64,8 +86,7 @@ function scenes(ann, ben, server) {
     },
     async ask() {
       look('assistant');
-      // On a phone the answer would stream behind another tab.
-      $('.who [data-view="ann"]').click();
+      watchAnn();
       ann.say('assistant', payloads.text(say('What happened to my message?', '我的消息经历了什么？')));
     },
   };
@@ -77,11 +98,15 @@ async function opening(ann, ben) {
   for (const [from, to, text] of [
     [ben, 'ann', say('Morning! Did the new build go out?', '早！新版本上线了吗？')],
     [ann, 'ben', say('Half an hour ago. Nobody noticed.', '半小时前就上线了，没人察觉。')],
+    [ben, 'ann', say('Did you warn the users?', '提前通知用户了吗？')],
+    [ann, 'ben', say('No need: they stayed connected.', '不用，连接一直没断。')],
+    [ben, 'ann', say('And what they wrote meanwhile?', '那期间发的消息呢？')],
+    [ann, 'ben', say('All of it arrived, in order.', '全都按顺序送到了。')],
     [ben, 'ann', say('That is the best kind of release.', '这才是最好的发布。')],
     [ann, 'team', say('Lunch at 12:30?', '12:30 吃午饭？')],
   ]) {
     from.types();
-    await pause(500);
+    await pause(250);
     from.say(to, payloads.text(text));
   }
 }
@@ -94,7 +119,10 @@ async function main() {
     drawn = true;
     setTimeout(() => { drawn = false; views.forEach((view) => view.draw()); server.draw(); }, 16);
   };
-  const stored = (person, talk, payload) => { if (talk === 'assistant' && payload.type === 1) backend.ask(person.who).catch(() => {}); };
+  const stored = (person, talk, payload, seq) => {
+    if (talk === 'assistant' && payload.type === 1) backend.ask(person.who).catch(() => {});
+    if (talk === 'team') backend.assistantReads(seq);
+  };
   const people = ['ann', 'ben'].map((who) => new Person(who, {
     session: id, addresses: at, backend,
     on: { changed, stored, over, step: (what, no) => server.step(what, no), lost: () => server.lost(), frame: (way, text) => server.frame(who, way, text) },

@@ -17,6 +17,8 @@ const PASSED = [
 const FRAMES = 20;
 /** For which a part can be left dead. Unit: s. */
 const DEAD = 5;
+/** Shortest time for which a part stays dead after a message was written for it. Unit: ms. */
+const HELD_FOR = 1000;
 /** The page hears of a death by then. Unit: ms. */
 const SEEN_WITHIN = 1000;
 const pause = (ms) => new Promise((done) => setTimeout(done, ms));
@@ -25,10 +27,10 @@ const HELD = [say('holds both connections', '保持两个连接'), say('holds 1 
 
 /** `send {"type":1,"content":"Hello"}`: what a frame is about. */
 function brief({ method, params, result, error }) {
-  const { payload, data, messageSeq } = params ?? {};
+  const { payload, data, messageSeq, type } = params ?? {};
   const said = typeof payload === 'string' ? decode(payload) : payload ?? (data && JSON.parse(data).payload);
   const about = said ?? (messageSeq ? { messageSeq } : result ?? error);
-  return `${method ?? 'result'} ${about ? JSON.stringify(about) : ''}`;
+  return `${type ?? method ?? 'result'} ${about ? JSON.stringify(about) : ''}`;
 }
 
 export class Server {
@@ -138,11 +140,26 @@ export class Server {
     if (button) button.disabled = dead;
   }
 
+  get #leaveDead() { return this.#at('[name="leave"]').checked; }
+
+  /** Kills a part and keeps it dead until `write` was called. False when it was not killed. */
+  async whileDead(name, write) {
+    const began = performance.now(), leave = this.#leaveDead;
+    if (!await this.kill(name, DEAD)) return false;
+    write();
+    if (leave) return true;
+    // The story counts from the click. On a slow page, the death must still be longer than the time until the message was written.
+    await pause(Math.max(HELD_FOR, performance.now() - began));
+    // If this fails, the part comes back by itself.
+    await this.#backend.revive(name).catch(() => {});
+    return true;
+  }
+
   /** Kills it, and waits until it is seen dead: false when that was not done, which is told for a while. */
-  async kill(name) {
+  async kill(name, seconds = this.#leaveDead ? DEAD : 0) {
     const dead = new Promise((done) => this.#awaited.set(name, () => done(true)));
     this.#story.kill(name, performance.now());
-    const asked = this.#backend.kill(name, this.#at('[name="leave"]').checked ? DEAD : 0).then(() => true, () => false);
+    const asked = this.#backend.kill(name, seconds).then(() => true, () => false);
     // A page that is behind may never see a death of some hundredths of a second.
     const killed = await Promise.race([dead, asked.then(async (done) => { if (done) await pause(SEEN_WITHIN); return done; })]);
     this.#awaited.delete(name);

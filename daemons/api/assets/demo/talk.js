@@ -2,26 +2,33 @@
 
 /** Older messages leave the page; the server keeps them. */
 const KEPT = 2000;
+/** `type` of payloads. */
+const TEXT = 1, RECALL = 1999;
 
 export class Talk {
   /** Stored messages by their sequence, and those that wait for one, by their client number. */
   #log = new Map(); #waiting = new Map(); #streams = new Map(); #older = 0;
+  /** Newest versions of edited messages, by sequence. An edit may arrive before its message. */
+  #edits = new Map();
+  /** Cursor for `/channel/messageupdates`; "0" asks for all edits. */
+  cursor = '0';
   /** Everything up to here has come. */
   got = 0;
   /** The person has read up to here. */
   read = 0;
-  /** The same of the other side, by its receipts. */
-  theirs = { got: 0, read: 0 };
+  /** Answer of `/message/readers` for the person's newest message. */
+  readers = null;
 
   constructor(me) { this.me = me; }
 
   /** A message that was written here and has no place yet. */
   wait(message) { this.#waiting.set(message.no, message); }
 
-  /** A stored message: `{seq, no, from, payload, stream}`. It may come twice, and late. */
+  /** A stored message: `{seq, id, no, from, time, version, payload, stream}`. It may come twice, and late. */
   take(message) {
     this.#waiting.delete(message.no);
     if (message.from === this.me) this.read = Math.max(this.read, message.seq);
+    if (message.version) this.edit(message);
     const known = this.#log.get(message.seq);
     if (known) {
       // Of a text that grows the longer one is the newer one.
@@ -31,7 +38,13 @@ export class Talk {
     if (message.stream) this.#streams.set(message.no, message);
     this.#log.set(message.seq, message);
     this.whole(this.got);
-    if (this.#log.size > KEPT) this.#log.delete(Math.min(...this.#log.keys()));
+    trim(this.#log);
+  }
+
+  /** A new version of a message: it was edited or recalled, or its stream has ended. */
+  edit(message) {
+    if (message.version > (this.#edits.get(message.seq)?.version ?? 0)) this.#edits.set(message.seq, message);
+    trim(this.#edits);
   }
 
   /** The history has nothing else up to here: numbers without a message are of deleted ones. */
@@ -46,20 +59,11 @@ export class Talk {
   /** There is a message behind one that has not come. */
   get torn() { return this.last > this.got; }
 
-  /** The text of a stream message grows, or ends. Returns the message if words of it may be missing. */
+  /** The text of a stream message grows, or ends. Words that were missed come with the edit that follows its end. */
   grow(no, type, payload) {
-    const message = this.#streams.get(no);
-    if (!message) return null;
-    if (type === 'stream.delta') message.stream.text += payload?.delta ?? '';
-    else message.stream.open = false;
-    return message.torn && !message.stream.open ? message : null;
-  }
-
-  /** Streams that grew while there was no connection. */
-  tear() {
-    const growing = [...this.#streams.values()].filter((message) => message.stream.open);
-    for (const message of growing) message.torn = true;
-    return growing;
+    const stream = this.#streams.get(no)?.stream;
+    if (stream && type === 'stream.delta') stream.text += payload?.delta ?? '';
+    else if (stream) stream.open = false;
   }
 
   /** What the server counts as unread beyond the messages that are here. */
@@ -68,32 +72,37 @@ export class Talk {
     this.#older = Math.max(0, unread - here);
   }
 
-  seen() { const news = this.unread > 0; this.read = Math.max(this.read, this.got); this.#older = 0; return news; }
+  seen() { const news = this.got > this.read; this.read = Math.max(this.read, this.got); this.#older = 0; return news; }
 
   get unread() {
     let count = this.#older;
-    for (const message of this.#log.values()) if (message.seq > this.read && message.from !== this.me && message.payload.type === 1) count++;
+    for (const message of this.#log.values()) if (message.seq > this.read && message.from !== this.me && isLine(message.payload)) count++;
     return count;
   }
 
-  /** Messages in their order, as they are after what was said of them later; then those that wait. */
+  /** Messages in their order, each in its newest version and with its reactions; then those that wait. */
   get lines() {
     const lines = new Map();
     for (const seq of [...this.#log.keys()].sort((a, b) => a - b)) {
-      const { no, from, payload, stream } = this.#log.get(seq);
-      if (payload.type === 1) {
-        lines.set(no, { no, from, seq, text: stream?.text || payload.content, open: stream?.open ?? false, signs: {} });
-        continue;
-      }
-      const { no: of, content, sign } = payload.param ?? {}, line = lines.get(of);
-      if (!line) continue;
-      // Only who wrote a message changes it.
-      if (payload.cmd === 'react') line.signs[from] = sign;
-      else if (from !== line.from) continue;
-      else if (payload.cmd === 'recall') line.gone = true;
-      else if (payload.cmd === 'edit') Object.assign(line, { text: content, edited: true });
+      const { id, no, from, time, version = 0, payload, stream } = this.#edits.get(seq) ?? this.#log.get(seq);
+      if (isLine(payload)) {
+        const text = stream?.text || payload.content, gone = payload.type === RECALL;
+        // The end of a stream also raises the version, but is no edit for the reader.
+        const edited = version > 0 && !gone && !stream?.text;
+        lines.set(no, { id, no, from, seq, time, version, text, gone, edited, open: stream?.open ?? false, signs: {} });
+      } else if (payload.cmd === 'react' && lines.has(payload.param?.no)) lines.get(payload.param.no).signs[from] = payload.param.sign;
     }
-    const waiting = [...this.#waiting.values()].filter(({ payload }) => payload.type === 1);
-    return [...lines.values(), ...waiting.map(({ no, from, payload, refused }) => ({ no, from, seq: 0, text: payload.content, signs: {}, refused }))];
+    const waiting = [...this.#waiting.values()].filter(({ payload }) => isLine(payload));
+    return [...lines.values(), ...waiting.map(({ no, from, time, payload, refused }) => ({ no, from, seq: 0, time, text: payload.content, signs: {}, refused }))];
+  }
+
+  /** Sequence of the person's newest message, if it is stored and somebody may not have read it yet. */
+  get awaitsReaders() {
+    const seq = this.lines.findLast((line) => line.from === this.me)?.seq, { readers } = this;
+    return readers?.message_seq === seq && readers?.readed_count && !readers.unread_count ? 0 : seq;
   }
 }
+
+function isLine({ type }) { return type === TEXT || type === RECALL; }
+
+function trim(bySeq) { if (bySeq.size > KEPT) bySeq.delete(Math.min(...bySeq.keys())); }

@@ -1,11 +1,12 @@
 // Draws one person. Everything that people write is set as text, never as HTML.
 
 import * as payloads from './payloads.js';
-import { names, say, told } from './texts.js';
+import { hints, names, say, told } from './texts.js';
 
 /** Messages on the screen; older ones are in the history. */
 const SHOWN = 200;
 const SIGN = '♥';
+const clock = new Intl.DateTimeFormat(document.documentElement.lang, { timeStyle: 'short', hourCycle: 'h23' });
 
 const make = (tag, props = {}, ...inside) => {
   const element = Object.assign(document.createElement(tag), props);
@@ -44,12 +45,15 @@ export class View {
 
   #submit() {
     const text = this.#input.value.trim(), { open } = this.#person;
-    if (text) this.#person.say(open, this.#edited ? payloads.edit(this.#edited, text) : payloads.text(text));
+    if (text && this.#edited) this.#person.edit(this.#edited.key, this.#edited, payloads.text(text));
+    else if (text) this.#person.say(open, payloads.text(text));
     this.#edit(null);
   }
 
   #edit(line) {
-    this.#edited = line?.no;
+    this.#edited = line && { ...line, key: this.#person.open };
+    this.#person.refusedEdit = null;
+    this.#at('form').classList.toggle('editing', Boolean(line));
     this.#input.value = line?.text ?? '';
     if (line) this.#input.focus();
   }
@@ -67,9 +71,10 @@ export class View {
       count(tab.lastChild, key === person.open && person.watched() ? 0 : unread);
     });
     count(document.querySelector(`.who [data-view="${person.who}"] .count`), person.watched() ? 0 : person.unread);
-    const { typing } = person;
+    const { typing, refusedEdit } = person;
     const types = typing?.key === person.open && person.online;
-    this.#at('.typing').textContent = types ? say(`${names[person.other]} is typing …`, `${names[person.other]} 正在输入……`) : '';
+    const refusal = refusedEdit ? say(`Not changed: ${refusedEdit}`, `未能修改：${refusedEdit}`) : '';
+    this.#at('.typing').textContent = types ? say(`${names[person.other]} is typing …`, `${names[person.other]} 正在输入……`) : refusal;
     this.#talk(talk);
   }
 
@@ -78,8 +83,7 @@ export class View {
     const person = this.#person, box = this.#at('.talk'), switched = this.#open !== talk;
     const atEnd = box.scrollHeight - box.scrollTop - box.clientHeight < 40;
     if (switched) { this.#lines.clear(); box.replaceChildren(); this.#open = talk; }
-    box.dataset.hint = person.open === 'assistant' ? say('Ask something: the answer comes word by word.', '提个问题：回答会逐词出现。')
-      : say('Nothing was said here yet.', '这里还没有消息。');
+    box.dataset.hint = hints[person.open] ?? '';
     const lines = talk.lines.slice(-SHOWN), own = lines.findLast((line) => line.from === talk.me)?.no, kept = new Set();
     let before = null;
     for (const line of lines) {
@@ -96,10 +100,11 @@ export class View {
     if (atEnd || switched) box.scrollTop = box.scrollHeight;
   }
 
-  #state({ theirs }, { seq, refused }) {
+  #state({ readers }, { seq, refused }) {
     if (refused) return `${told.refused} (${refused})`;
     if (!seq) return this.#person.online ? told.sending : told.waits;
-    return seq <= theirs.read ? told.read : seq <= theirs.got ? told.delivered : told.stored;
+    if (readers?.message_seq !== seq || !readers.readed_count) return told.stored;
+    return this.#person.open === 'team' ? told.readBy(readers.readed_count, readers.readed_count + readers.unread_count) : told.read;
   }
 
   #line(line, state) {
@@ -109,14 +114,16 @@ export class View {
     const foot = make('footer'), acts = make('span', { className: 'acts' });
     const act = (name, onclick) => acts.append(make('button', { type: 'button', textContent: name, onclick }));
     if (line.seq && !line.gone && !line.open) {
-      if (isOwn) { act(say('Edit', '编辑'), () => this.#edit(line)); act(say('Recall', '撤回'), () => write(payloads.recall(line.no))); }
-      else if (person.open !== 'assistant') act(SIGN, () => write(payloads.react(line.no, line.signs[person.uid] ? undefined : SIGN)));
+      if (isOwn) { act(say('Edit', '编辑'), () => this.#edit(line)); act(say('Recall', '撤回'), () => person.recall(person.open, line)); }
+      else if (person.open !== 'assistant') act(line.signs[person.uid] ? SIGN : '♡', () => write(payloads.react(line.no, line.signs[person.uid] ? undefined : SIGN)));
     }
-    if (line.edited && !line.gone) foot.append(make('span', { textContent: say('edited', '已编辑') }));
+    if (line.time) foot.append(make('time', { textContent: clock.format(line.time * 1000) }));
+    if (line.edited) foot.append(make('span', { textContent: say('edited', '已编辑') }));
     if (state) foot.append(make('span', { className: 'told', textContent: state }));
+    foot.append(acts);
     const signs = line.gone ? [] : Object.values(line.signs).filter(Boolean);
     if (signs.length) text.append(make('span', { className: 'sign', textContent: signs.join('') }));
-    const element = make('div', { className: isOwn ? 'say own' : 'say', tabIndex: -1 }, text, acts, foot);
+    const element = make('div', { className: isOwn ? 'say own' : 'say' }, text, foot);
     Object.assign(element.dataset, { no: line.no, seq: line.seq });
     return element;
   }

@@ -39,6 +39,8 @@ texts! {
     server = "Server", "服务器";
     disconnected = "clients disconnected by the server", "被服务器断开的客户端";
     try_kill = "Kill a worker, then write", "终止一个工作进程，然后发消息";
+    try_edit = "Edit a message, then recall it", "编辑一条消息，然后撤回";
+    try_readers = "See who has read a message", "查看消息的已读人数";
     try_off = "Write while Ben is offline", "在 Ben 离线时发消息";
     try_ask = "Ask the assistant, watch it stream", "向助手提问，观看流式回答";
     try_phone = "Be Ben on your phone", "在手机上扮演 Ben";

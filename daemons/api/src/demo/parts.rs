@@ -117,17 +117,37 @@ async fn tell(mut page: PageSocket, table: &mut TableWatch) -> Result<(), Error>
     }
 }
 
+/// Pool of workers that the request names. `None`: it is no such pool, or the configuration does not let visitors kill workers.
+fn killable(demo: &Demo, person: &Person) -> Option<Daemon> {
+    PARTS.into_iter().find(|part| demo.config.kill && matches!(part, Daemon::Worker(_)) && part.to_string() == person.asked("part"))
+}
+
+/// The name under which the supervisor records the commands of visitors.
+fn visitor() -> Operator {
+    Operator { name: "visitor of the demo".into(), rights: Rights::default() }
+}
+
+/// Restarts a killed pool of workers now, instead of after the time that [`kill`] has set.
+pub(super) async fn revive(State(demo): State<Demo>, person: Person) -> StatusCode {
+    let Some(worker) = killable(&demo, &person) else { return StatusCode::FORBIDDEN };
+    match timeout(PAGE_DEADLINE, demo.control.of(&visitor()).reset(NamesRequest { names: vec![worker.to_string()] })).await {
+        Ok(Ok(reply)) if reply.get_ref().code == 0 => StatusCode::NO_CONTENT,
+        refused => {
+            tracing::warn!(?refused, %worker, "cannot restart a worker early for a visitor of the demo");
+            StatusCode::BAD_GATEWAY
+        }
+    }
+}
+
 /// Kills a pool of workers, if the configuration allows it.
 pub(super) async fn kill(State(demo): State<Demo>, person: Person) -> Response {
-    let worker = PARTS.into_iter().find(|part| matches!(part, Daemon::Worker(_)) && part.to_string() == person.asked("part"));
-    let Some(worker) = worker.filter(|_| demo.config.kill) else { return StatusCode::FORBIDDEN.into_response() };
-    let visitor = Operator { name: "visitor of the demo".into(), rights: Rights::default() };
+    let Some(worker) = killable(&demo, &person) else { return StatusCode::FORBIDDEN.into_response() };
     let names = vec![worker.to_string()];
     // Restart after a fixed pause, and reset the count of failures. Otherwise the backoff would grow with each kill, as it does after
     // crashes.
     let seconds = person.asked("seconds").parse::<u64>().unwrap_or(0).min(DEMO_DEAD_MAX_S);
     let killed = async {
-        let mut supervisor = demo.control.of(&visitor);
+        let mut supervisor = demo.control.of(&visitor());
         // Reset first. If the supervisor hangs, the kill is then never sent, so it cannot happen unexpectedly later.
         supervisor.reset(NamesRequest { names: names.clone() }).await?;
         supervisor.signal(SignalRequest { names, signal: 9, back_after_ms: Some(seconds * 1000) }).await

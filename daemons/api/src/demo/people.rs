@@ -16,10 +16,12 @@ use wk_types::{ChannelKey, ChannelType};
 const WEB: u8 = 1;
 /// Users of a session that can connect.
 pub(super) const CLIENTS: [&str; 2] = ["ann", "ben"];
-/// User that answers questions.
+/// User that answers questions. It is also the third member of the group.
 pub(super) const ASSISTANT: &str = "assistant";
 /// Id of the group.
 pub(super) const TEAM: &str = "team";
+/// Members of the group.
+const MEMBERS: [&str; 3] = ["ann", "ben", ASSISTANT];
 
 /// Creates the group and both users, with this token.
 pub(super) async fn make(node: &dyn Node, session: &str, token: &str) -> Result<(), ApiError> {
@@ -27,7 +29,7 @@ pub(super) async fn make(node: &dyn Node, session: &str, token: &str) -> Result<
         let request = UpdateToken { uid: name(who, session), token: token.to_owned(), device_flag: WEB, ..UpdateToken::default() };
         users::set_token(node, request).await?;
     }
-    let subscribers = CLIENTS.map(|who| name(who, session)).to_vec();
+    let subscribers = MEMBERS.map(|who| name(who, session)).to_vec();
     let team =
         ChannelCreate { channel_id: name(TEAM, session), channel_type: ChannelType::GROUP.0, subscribers, ..ChannelCreate::default() };
     channels::create(node, team).await.map(drop)
@@ -38,7 +40,7 @@ fn talks(session: &str) -> [(ChannelKey, &'static [&'static str]); 8] {
     let pair = |a, b| ChannelKey::new(person_channel_id(&name(a, session), &name(b, session)), ChannelType::PERSON);
     [
         (pair("ann", "ben"), &CLIENTS),
-        (ChannelKey::new(name(TEAM, session), ChannelType::GROUP), &CLIENTS),
+        (ChannelKey::new(name(TEAM, session), ChannelType::GROUP), &MEMBERS),
         (pair("ann", ASSISTANT), &["ann", ASSISTANT]),
         (pair("ben", ASSISTANT), &["ben", ASSISTANT]),
         // The page does not write to these, but a visitor may.

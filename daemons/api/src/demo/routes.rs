@@ -1,13 +1,22 @@
-//! Routes of the demo that do the work of an application's backend: new users, histories, conversations, read positions.
+//! Routes of the demo that do the work of an application's backend: new users, histories, conversations, edits, read positions.
+//!
+//! User and channel always come from the session of the key, never from the body of a request.
 
 use std::io;
+use std::time::Duration;
 
+use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
-use wk_business::dto::{ChannelName, ClearUnread, ConversationsOfChannels, MessageSync};
+use tokio::time::timeout;
+use wk_business::changes::{self, Author};
+use wk_business::dto::{
+    ChannelName, ConversationsOfChannels, CountReaders, Decode, MessageSync, MessageUpdate, MessageUpdates, SetUnread, decode,
+};
 use wk_business::error::{ApiError, DISK_FULL, json};
+use wk_business::limits::REQUEST_DEADLINE;
 use wk_business::text::{hex, unix_ms};
 use wk_business::{conversations as talks, history as log};
 use wk_manager::pages::lang::Lang;
@@ -16,11 +25,11 @@ use wk_types::ChannelType;
 use wk_types::demo::{NAMES, SESSION_DIGITS, name};
 
 use super::parts::stopped;
-use super::people::{TEAM, make};
+use super::people::{ASSISTANT, TEAM, make};
 use super::sessions::{AddError, visitor};
 use super::{Demo, Person, assistant};
 use crate::http::status::Phase;
-use crate::limits::DEMO_HISTORY_MAX;
+use crate::limits::{DEMO_FRAME_BYTES_MAX, DEMO_HISTORY_MAX, DEMO_SESSION_S};
 
 type Answer = Result<Response, ApiError>;
 
@@ -114,11 +123,48 @@ pub(super) async fn history(State(demo): State<Demo>, person: Person) -> Answer 
     Ok(json(StatusCode::OK, &log::sync(&*demo.api.node, request).await?))
 }
 
-/// Marks a conversation as read.
+/// Moves the read position to the sequence `to`. Without it, everything is read.
 pub(super) async fn read(State(demo): State<Demo>, person: Person) -> Answer {
+    read_up_to(&demo, person.uid(), asked(&person)?, &person).await
+}
+
+/// Like [`read`], for the assistant in the group.
+pub(super) async fn assistant_reads(State(demo): State<Demo>, person: Person) -> Answer {
+    read_up_to(&demo, name(ASSISTANT, &person.session), channel(&person, TEAM), &person).await
+}
+
+async fn read_up_to(demo: &Demo, uid: String, ChannelName { channel_id, channel_type }: ChannelName, person: &Person) -> Answer {
+    let request = SetUnread { uid, channel_id, channel_type, unread: 0, read_to_msg_seq: person.asked("to").parse().ok() };
+    Ok(json(StatusCode::OK, &talks::set_unread(&*demo.api.node, request).await?))
+}
+
+/// Decodes a body of the business API. It may be as large as a frame, because an edit carries a whole message.
+async fn decoded<T: Decode>(body: Body) -> Result<T, ApiError> {
+    let bytes = timeout(REQUEST_DEADLINE, to_bytes(body, DEMO_FRAME_BYTES_MAX)).await;
+    let bytes = bytes.map_err(|_| ApiError::Unavailable("the body did not arrive in time"))?.map_err(|_| ApiError::TooLarge)?;
+    decode(&bytes).map_err(|err| ApiError::from(err).coded())
+}
+
+/// `POST /message/update`: edits or recalls one of the person's own messages.
+pub(super) async fn update(State(demo): State<Demo>, person: Person, body: Body) -> Answer {
+    let (ChannelName { channel_id, channel_type }, uid) = (asked(&person)?, person.uid());
+    let request = MessageUpdate { login_uid: uid.clone(), channel_id, channel_type, ..decoded(body).await? };
+    let author = Author { uid: &uid, within: Duration::from_secs(DEMO_SESSION_S.unsigned_abs()) };
+    Ok(json(StatusCode::OK, &changes::update(&*demo.api.node, request, Some(author)).await.map_err(ApiError::coded)?))
+}
+
+/// `POST /channel/messageupdates`: returns the messages that were edited after a cursor.
+pub(super) async fn updates(State(demo): State<Demo>, person: Person, body: Body) -> Answer {
     let ChannelName { channel_id, channel_type } = asked(&person)?;
-    let request = ClearUnread { uid: person.uid(), channel_id, channel_type, ..ClearUnread::default() };
-    Ok(json(StatusCode::OK, &talks::clear_unread(&*demo.api.node, request).await?))
+    let request = MessageUpdates { login_uid: person.uid(), channel_id, channel_type, limit: 0, ..decoded(body).await? };
+    Ok(json(StatusCode::OK, &changes::list(&*demo.api.node, request).await?))
+}
+
+/// `POST /message/readers`: counts the readers of messages.
+pub(super) async fn readers(State(demo): State<Demo>, person: Person, body: Body) -> Answer {
+    let ChannelName { channel_id, channel_type } = asked(&person)?;
+    let request = CountReaders { login_uid: person.uid(), channel_id, channel_type, ..decoded(body).await? };
+    Ok(json(StatusCode::OK, &talks::readers::count_readers(&*demo.api.node, request).await?))
 }
 
 /// Lets the assistant answer. The person's clients get the text word by word.

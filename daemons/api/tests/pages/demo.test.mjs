@@ -6,7 +6,7 @@ import { execFileSync, spawn } from 'node:child_process';
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { after, before, test } from 'node:test';
-import { Node, closeBrowser, counts, look, reachableByKeys, readable, until } from './browser.mjs';
+import { Node, closeBrowser, counts, look, reachableByKeys, readable, until, visit } from './browser.mjs';
 
 /** @type {Node} */
 let node;
@@ -19,7 +19,7 @@ const panel = (page, who) => page.locator(`.client[data-user="${who}"]`);
 async function visitor(t, eyes = {}, address = `http://${node.demo}/chatdemo`) {
   const page = await look(t, { also: [node.ws], ...eyes });
   await page.goto(address);
-  await page.locator('.client[data-user="ben"] .convs .count:text-is("1")').waitFor({ state: 'attached' });
+  await page.locator('.client[data-user="ben"] .convs :nth-child(2) .count:text-is("1")').waitFor({ state: 'attached' });
   if (await panel(page, 'ben').isVisible()) for (const who of ['ann', 'ben']) await panel(page, who).locator('.told').getByText(/^(read|已读)$/).waitFor();
   return page;
 }
@@ -58,13 +58,28 @@ async function forwarded(t, host, make) {
   return server.address().port;
 }
 
+/** The demo's key, and the ids of its users and group. */
+async function session(page) {
+  const { session: id, key } = JSON.parse(await page.evaluate(() => sessionStorage.getItem('demo.session')));
+  return { key, ann: `demo-ann-${id}`, ben: `demo-ben-${id}`, team: `demo-team-${id}` };
+}
+
+/** The chat of Ann and Ben as the server stores it, with the payloads as text. */
+async function history(page) {
+  const { ann, ben } = await session(page);
+  const { messages } = await node.call('/channel/messagesync', { login_uid: ann, channel_id: ben, channel_type: 1, limit: 100 });
+  return messages.map((message) => ({ ...message, payload: Buffer.from(message.payload, 'base64').toString() }));
+}
+
+const seconds = async (line) => Number.parseFloat((await line.textContent()).replace(/[^\d.]*(?=\d)/, ''));
+const textPayload = (content) => Buffer.from(JSON.stringify({ type: 1, content })).toString('base64');
+
 const lost = (page) => page.locator('.zero .figure').textContent();
 
 test('a conversation is in order, whatever comes first, twice or late', async () => {
   const source = readFileSync(new URL('../../assets/demo/talk.js', import.meta.url), 'base64');
   const { Talk } = await import(`data:text/javascript;base64,${source}`);
   const talk = new Talk('ann'), text = (seq, from, content) => ({ seq, no: `n${seq}`, from, payload: { type: 1, content } });
-  const said = (from, seq, cmd, param) => ({ seq, no: `n${seq}`, from, payload: { type: 99, cmd, param } });
   for (const message of [text(2, 'ben', 'b'), text(4, 'ben', 'd'), text(1, 'ben', 'a'), text(2, 'ben', 'b')]) talk.take(message);
   assert.deepEqual([talk.got, talk.torn, talk.unread], [2, true, 3]);
   talk.wait({ no: 'n5', from: 'ann', payload: { type: 1, content: 'waits' } });
@@ -74,8 +89,11 @@ test('a conversation is in order, whatever comes first, twice or late', async ()
   // A user who answers has read.
   talk.take(text(5, 'ann', 'e'));
   assert.deepEqual([talk.unread, talk.lines.length], [0, 4]);
-  for (const message of [said('ben', 6, 'edit', { no: 'n1', content: 'A' }), said('ann', 7, 'recall', { no: 'n2' })]) talk.take(message);
-  assert.deepEqual(talk.lines.map((line) => line.gone ?? line.text), ['A', 'b', 'd', 'e'], 'nobody recalls what another one wrote');
+  // The newest version wins, also if it comes before an older one, or before the message.
+  for (const [seq, version, content] of [[1, 2, 'A2'], [1, 1, 'A1'], [6, 1, 'F']]) talk.edit({ ...text(seq, 'ben', content), version });
+  talk.edit({ ...text(2, 'ben'), version: 1, payload: { type: 1999 } });
+  talk.take(text(6, 'ben', 'f'));
+  assert.deepEqual(talk.lines.map((line) => line.gone || line.text), ['A2', true, 'd', 'e', 'F']);
 });
 
 test('the story is that of the last message during which a part was dead', async () => {
@@ -135,13 +153,55 @@ test('a message is edited, liked and recalled, on both sides and after a reload'
   await own.getByRole('button', { name: 'Edit' }).click();
   await write(page, 'ann', 'Hello');
   await theirs.getByText('Hello').waitFor();
-  await theirs.getByRole('button', { name: '♥' }).click();
+  await theirs.getByRole('button', { name: '♡' }).click();
   await own.locator('.sign').waitFor();
   await page.reload();
   await own.getByText('Hello').and(own.locator(':has(.sign)')).waitFor();
   await settled();
   await own.getByRole('button', { name: 'Recall' }).click();
-  await theirs.getByText('Message recalled').waitFor();
+  for (const line of [theirs, own]) await line.getByText('Message recalled').waitFor();
+  assert.equal(await own.getByRole('button').count(), 0);
+  assert.doesNotMatch(JSON.stringify(await history(page)), /Hell?o/, 'the server has dropped the text');
+});
+
+test('edits of a backend appear, also those that were made offline, and the author cannot undo them', async (t) => {
+  const page = await visitor(t, { expects: /403/ }), { ann, ben } = await session(page);
+  const { message_idstr: message_id } = (await history(page)).find(({ payload }) => payload.includes('Half an hour'));
+  const edit = (version, text) => node.call('/message/update',
+    { login_uid: ann, channel_id: ben, channel_type: 1, message_id, expected_version: version, payload: textPayload(text) });
+  await panel(page, 'ben').getByRole('button', { name: 'Go offline' }).click();
+  await panel(page, 'ben').getByRole('button', { name: 'Come back' }).waitFor();
+  await edit('0', '<i>moderated</i>');
+  const own = panel(page, 'ann').locator('.say', { hasText: '<i>moderated</i>' });
+  await own.getByText('edited').waitFor();
+  await panel(page, 'ben').getByRole('button', { name: 'Come back' }).click();
+  await panel(page, 'ben').getByText('<i>moderated</i>').waitFor();
+  await own.getByRole('button', { name: 'Recall' }).click();
+  await panel(page, 'ann').getByText('Not changed: edited_by_backend').waitFor();
+});
+
+test('a visitor reaches no message outside the session, whatever the body names', async (t) => {
+  const { key } = await session(await visitor(t)), other = await visitor(t), { ann, ben } = await session(other);
+  const [{ message_idstr: message_id }] = await history(other), theirs = { login_uid: ann, channel_id: ben, channel_type: 1 };
+  await node.call('/message/update', { ...theirs, message_id, expected_version: '0', payload: textPayload('private') });
+  const ask = async (path, body) => (await fetch(`http://${node.demo}/chatdemo/${path}?who=ann&with=assistant&key=${key}`,
+    { method: 'POST', body: JSON.stringify({ ...theirs, ...body }) })).json();
+  assert.equal((await ask('message/update', { message_id, expected_version: '1', payload: textPayload('mine') })).code, 'message_not_found');
+  assert.deepEqual((await ask('channel/messageupdates', { update_cursor: '0' })).updates, []);
+  assert.deepEqual((await ask('message/readers', { message_seqs: [1] })).messages, []);
+});
+
+test('two prompts show an edit, a recall and the readers of a group', async (t) => {
+  const page = await visitor(t), told = panel(page, 'ann').locator('.told');
+  await panel(page, 'ann').getByRole('button', { name: 'Team' }).click();
+  await told.getByText('read by 1 of 2').waitFor();
+  await page.getByRole('button', { name: 'Edit a message, then recall it' }).click();
+  await panel(page, 'ben').getByText('Message recalled').waitFor();
+  const { version, payload } = (await history(page)).at(-1);
+  assert.deepEqual([version, JSON.parse(payload).type], ['2', 1999]);
+  await page.getByRole('button', { name: 'See who has read a message' }).click();
+  await panel(page, 'ann').locator('.say', { hasText: 'release notes' }).getByText('read by 2 of 2').waitFor();
+  assert.match(await panel(page, 'ben').locator('time').last().textContent(), /^\d\d:\d\d$/);
 });
 
 test('the assistant answers word by word', async (t) => {
@@ -162,6 +222,7 @@ test('the assistant answers word by word', async (t) => {
   await panel(page, 'ann').getByRole('button', { name: 'Assistant' }).click();
   await panel(page, 'ann').getByText(/no word is lost\.$/).waitFor();
   await counts(panel(page, 'ann').locator('.caret'), 0);
+  assert.equal(await panel(page, 'ann').getByText('edited').count(), 0, 'the end of a stream is no edit');
 });
 
 test('what comes while somebody is offline waits for him, in order and unread', async (t) => {
@@ -215,9 +276,9 @@ test('every worker and the storage die while both write, and nobody notices', as
   const all = Array.from({ length: count }, (_, i) => `m${i}`);
   await panel(page, 'ben').locator(`.convs .count:text-is("${count}")`).waitFor();
   await panel(page, 'ann').locator(`.convs .count:text-is("${count}")`).waitFor();
-  const { session } = JSON.parse(await page.evaluate(() => sessionStorage.getItem('demo.session')));
-  const talks = await node.call('/conversation/sync', { uid: `demo-ben-${session}`, msg_count: 1 });
-  assert.equal(talks.find((talk) => talk.channel_id === `demo-ann-${session}`).unread, count, 'the server counts as the page does');
+  const { ann, ben } = await session(page);
+  const talks = await node.call('/conversation/sync', { uid: ben, msg_count: 1 });
+  assert.equal(talks.find((talk) => talk.channel_id === ann).unread, count, 'the server counts as the page does');
   await panel(page, 'ben').getByRole('button', { name: 'Ann' }).click();
   await panel(page, 'ann').getByRole('button', { name: 'Team' }).click();
   for (const who of ['ann', 'ben']) {
@@ -241,6 +302,8 @@ test('a visitor kills a worker, and sees how long it was away', async (t) => {
   assert.ok(ends.length > 3 && ends.every((text) => text.endsWith('next try in 0.0 s')), ends.join('\n'));
   await page.getByRole('button', { name: 'Kill a worker, then write' }).click();
   await panel(page, 'ben').getByText('Written while').waitFor();
+  const [dead, written] = await Promise.all(['was dead for', 'written after'].map((step) => seconds(page.locator('.story').getByText(step).locator('span'))));
+  assert.ok(dead >= 1 && written < dead, `dead for ${dead} s, written after ${written} s`);
   assert.equal(await lost(page), '0');
 });
 
@@ -251,7 +314,6 @@ test('a worker is left dead, and the last message tells of it', async (t) => {
   await page.getByRole('button', { name: 'Kill a worker, then write' }).click();
   await story.getByText('worker.channel is dead').waitFor();
   await panel(page, 'ben').getByText('Written while').waitFor();
-  const seconds = async (line) => Number.parseFloat((await line.textContent()).replace(/[^\d.]*(?=\d)/, ''));
   const back = page.locator('.hops li', { hasText: 'worker.channel' }).getByText(/^back after/);
   assert.ok(await seconds(back) >= 4.9, await back.textContent());
   // It was written after the death: both waited for the worker.
@@ -261,6 +323,16 @@ test('a worker is left dead, and the last message tells of it', async (t) => {
   assert.ok(await seconds(story.getByText('written after').locator('span')) < told[1]);
   await readable(page);
   assert.equal(await lost(page), '0');
+});
+
+test('an edit arrives although a worker was dead when it was made', async (t) => {
+  const page = await visitor(t);
+  await page.getByLabel('Leave it dead for 5 s').check();
+  await page.getByRole('button', { name: 'Kill worker.push' }).click();
+  await page.locator('.hops li.dead').waitFor();
+  await panel(page, 'ann').locator('.say', { hasText: 'Half an hour' }).getByRole('button', { name: 'Edit' }).click();
+  await write(page, 'ann', '很长'.repeat(1000));
+  await panel(page, 'ben').getByText('很长很长').waitFor();
 });
 
 test('the ten lines for an own app are Ann', async (t) => {
@@ -288,7 +360,7 @@ test('Ben goes to a phone', async (t) => {
   await page.getByRole('button', { name: 'Be Ben on your phone' }).click();
   await until(() => page.locator('#phone img').evaluate((image) => /** @type {HTMLImageElement} */ (image).naturalWidth > 100), 'the picture');
   await readable(page);
-  const { key } = JSON.parse(await page.evaluate(() => sessionStorage.getItem('demo.session')));
+  const { key } = await session(page);
   await page.getByRole('button', { name: 'Close' }).click();
 
   const phone = await look(t, { width: 390 });
@@ -394,6 +466,11 @@ test('where the port of the gateway is closed, the demo takes its own', async (t
   const page = await visitor(t, { also: [node.ws.replace('127.0.0.1', host)], expects: /WebSocket connection/ }, `http://${host}:${port}/chatdemo`);
   await write(page, 'ann', 'by the back door');
   await panel(page, 'ben').getByText('by the back door').waitFor();
+});
+
+test('samples of code are aligned left, also in a centred box of the manager', async (t) => {
+  const page = await visit(t, node, '/web/extensions');
+  assert.equal(await page.locator('.empty pre').first().evaluate((sample) => getComputedStyle(sample).textAlign), 'left');
 });
 
 test('everybody can read and use it', async (t) => {

@@ -36,6 +36,10 @@ impl Visitor {
         (status, headers, text)
     }
 
+    async fn post(&self, path: &str, body: String) -> (u16, String) {
+        text(self.router.clone().oneshot(Request::post(format!("/chatdemo/{path}")).body(Body::from(body)).unwrap()).await.unwrap()).await
+    }
+
     /// Starts a session. Returns its id and key.
     async fn begin(&self) -> (String, String) {
         let (status, _, text) = self.ask(Method::POST, "/chatdemo/session", &[]).await;
@@ -71,9 +75,27 @@ async fn a_visitor_gets_two_users_and_a_group_and_reaches_only_them() {
     }
     // By default visitors cannot kill anything. With the setting they can kill workers only.
     assert_eq!(visitor.ask(Method::POST, &format!("/chatdemo/kill?part=worker.push&key={key}"), &[]).await.0, 403);
+    assert_eq!(visitor.ask(Method::POST, &format!("/chatdemo/revive?part=worker.push&key={key}"), &[]).await.0, 403);
     let visitor = Visitor::new(true);
     let (_, key) = visitor.begin().await;
     assert_eq!(visitor.ask(Method::POST, &format!("/chatdemo/kill?part=cluster&key={key}"), &[]).await.0, 403);
+    assert_eq!(visitor.ask(Method::POST, &format!("/chatdemo/revive?part=cluster&key={key}"), &[]).await.0, 403);
+}
+
+#[tokio::test]
+async fn edits_and_readers_need_the_key_and_a_channel_of_the_session() {
+    let visitor = Visitor::new(false);
+    let (_, key) = visitor.begin().await;
+    for route in ["message/update", "channel/messageupdates", "message/readers"] {
+        assert_eq!(visitor.post(&format!("{route}?with=ben"), "{}".into()).await.0, 401, "{route}");
+        assert_eq!(visitor.post(&format!("{route}?with=u1&key={key}"), "{}".into()).await.0, 400, "{route}");
+        let large = " ".repeat(crate::limits::DEMO_FRAME_BYTES_MAX + 1);
+        assert_eq!(visitor.post(&format!("{route}?with=ben&key={key}"), large).await.0, 413, "{route}");
+    }
+    // All messages of the fake node are from `u1`.
+    let edit = r#"{"login_uid":"u1","message_id":"101","expected_version":"0","payload":"aG8="}"#;
+    let (status, answer) = visitor.post(&format!("message/update?with=team&key={key}"), edit.into()).await;
+    assert!(status == 403 && answer.contains("not_yours") && visitor.fake.edits.lock().is_empty(), "{status} {answer}");
 }
 
 #[tokio::test]

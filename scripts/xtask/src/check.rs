@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use crate::rules::{duplicates, features, layers, length, licences, metrics, references, requests, units, unsafe_code, until};
+use crate::rules::{
+    duplicates, features, layers, length, licences, metrics, references, released_tests, requests, units, unsafe_code, until,
+};
 use crate::steps::{Steps, cargo, loud, quiet, say};
 use crate::workspace::{Metadata, files, root, sources};
 
@@ -61,6 +63,7 @@ fn rules(root: &Path, steps: &mut Steps) -> anyhow::Result<()> {
     steps.run("page of metrics", || crate::metrics::check(root, &sources));
     steps.run("references", || references::check(root, &files(root, references::KINDS)?));
     steps.run("code for older releases", || until::check(env!("CARGO_PKG_VERSION"), &files(root, until::KINDS)?));
+    steps.run("released tests of wk-wire", || released_tests::check(&sources));
     steps.run("addresses in errors", || requests::check(&sources));
     for warning in duplicates::problems(&metadata).into_iter().chain(length::warnings(&sources)) {
         say(&format!("  warn  {warning}"));

@@ -7,6 +7,7 @@ pub(crate) mod length;
 pub(crate) mod licences;
 pub(crate) mod metrics;
 pub(crate) mod references;
+pub(crate) mod released_tests;
 pub(crate) mod requests;
 pub(crate) mod units;
 pub(crate) mod unsafe_code;

@@ -46,6 +46,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".wk.cluster.v1.ImportRequest")
         .bytes(".wk.cluster.v1.EditRequest")
         .bytes(".wk.cluster.v1.EditedReply")
+        .bytes(".wk.cluster.v1.Current")
         .bytes(".wk.cluster.v1.ReadReply")
         .bytes(".wk.cluster.v1.JournalEntry")
         .bytes(".wk.cluster.v1.Recent")

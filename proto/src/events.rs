@@ -2,7 +2,37 @@
 
 use prost::Message as _;
 
-use crate::cluster::v1::{Command, EventStatus, Events, PutRow, RowKey, StreamRow, Table, command};
+use crate::cluster::v1::{
+    ChannelRef, Command, EventKey, EventStatus, Events, EventsRequest, List, ListChange, ListKey, PutRow, RowKey, StreamRow, Table, command,
+};
+
+/// Key of the text that the message shows.
+pub const MAIN: &str = "main";
+/// Key of `stream.finish`.
+pub const FINISH: &str = "__finish__";
+/// Prefix of the id of the event with which the node ends an idle stream.
+pub const TIMEOUT_EVENT: &str = "wk.timeout.";
+
+/// Channel id under which the list of open streams is stored.
+const OPEN_STREAMS: &str = "streams";
+
+/// Whether an event with this `visibility` is hidden from users.
+pub fn is_private(visibility: &str) -> bool {
+    ["private", "restricted"].iter().any(|hidden| visibility.trim().eq_ignore_ascii_case(hidden))
+}
+
+/// Key of the list of streams that may not have ended.
+pub fn open_streams() -> ListKey {
+    ListKey { list: List::OpenStreams.into(), channel: Some(ChannelRef { id: OPEN_STREAMS.to_owned(), r#type: 0 }) }
+}
+
+/// Creates a command for [`open_streams`]. `change` is `Change::Add` or `Change::Remove`.
+pub fn change_open_streams(change: fn(ListChange) -> command::Change, client_msg_nos: Vec<String>) -> Command {
+    Command {
+        routing_id: OPEN_STREAMS.to_owned(),
+        change: Some(change(ListChange { list: Some(open_streams()), members: client_msg_nos })),
+    }
+}
 
 impl EventStatus {
     /// Name of the status for backends and clients. It is empty before the first delta.
@@ -22,7 +52,46 @@ impl EventStatus {
     }
 }
 
+impl EventKey {
+    /// Whether the key is hidden from users.
+    pub fn is_private(&self) -> bool {
+        self.private || is_private(&self.visibility)
+    }
+
+    /// Whether the node has ended the key, because the backend sent nothing. The backend may still continue it.
+    pub fn has_timed_out(&self) -> bool {
+        self.status().is_over() && self.event_id.starts_with(TIMEOUT_EVENT)
+    }
+
+    fn clear_value(&mut self) {
+        (self.text, self.payload, self.snapshot) = Default::default();
+    }
+}
+
+impl EventsRequest {
+    /// Removes the values from `events` that this request does not want, and subtracts the rest from its budget. After the first stream that does not
+    /// fit, no stream gets values.
+    pub fn fit(&mut self, events: &mut Events) {
+        events.keys.iter_mut().filter(|key| self.public && key.is_private()).for_each(EventKey::clear_value);
+        events.omitted |= self.values_max.is_some_and(|left| events.value_bytes() > left);
+        if events.omitted {
+            events.keys.iter_mut().for_each(EventKey::clear_value);
+        }
+        self.values_max = self.values_max.map(|left| if events.omitted { 0 } else { left - events.value_bytes() });
+    }
+}
+
 impl Events {
+    /// Size of the values of all keys. Unit: bytes.
+    pub fn value_bytes(&self) -> u64 {
+        self.keys.iter().map(|key| (key.text.len() + key.payload.len() + key.snapshot.len()) as u64).sum()
+    }
+
+    /// Whether the message has ended: with its key [`MAIN`], or with `stream.finish`. Other keys, such as those of tool calls, may stay open for ever.
+    pub fn is_finished(&self) -> bool {
+        self.are_over() || self.keys.iter().any(|key| matches!(&*key.key, MAIN | FINISH) && key.status().is_over())
+    }
+
     /// Whether the stream has event keys, and all of them have a final status.
     pub fn are_over(&self) -> bool {
         !self.keys.is_empty() && self.keys.iter().all(|key| key.status().is_over())

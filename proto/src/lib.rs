@@ -101,6 +101,6 @@ pub mod wkplugin {
 mod bars;
 mod bindings;
 mod error;
-mod events;
+pub mod events;
 
 pub use bindings::Binding;

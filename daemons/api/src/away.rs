@@ -13,6 +13,7 @@ use wk_business::node::owners::Owners;
 use wk_lifecycle::{Context, Exit, Failure, OrExit};
 use wk_manager::alerts::{Alerts, Source};
 
+use crate::http::auth::Guard;
 use crate::http::routes::away::{Away, router};
 use crate::proxy::{Port, Proxy};
 use crate::{demo, listen, service};
@@ -45,7 +46,7 @@ async fn pass_on(context: &Context, metrics: &ApiMetrics) -> Result<bool, Failur
     let (proxy, table) = (Proxy::new(metrics.clone()), context.table());
     let away = Away {
         proxy: proxy.clone(),
-        token: context.config().manager_token.clone(),
+        guard: Guard { token: context.config().manager_token.clone(), allowed_origins: context.config().allowed_origins.clone().into() },
         runtime_dir: Arc::new(context.runtime_dir().to_owned()),
         table: table.clone(),
         me: context.instance(),
@@ -100,7 +101,8 @@ impl Ports<'_> {
         let secure = port.has_tls(self.context.config()).then(|| Arc::clone(self.secure.get_or_insert_with(certified)));
         let (router, connections) = (router(port, self.away.clone()), self.away.metrics.connections.clone());
         let (serving, mut ending) =
-            listen::serve(listener, secure, router, connections, port.timeouts(), self.stop.clone()).or_exit(Exit::Failed)?;
+            listen::serve(listener, secure, router, connections, port.timeouts(self.context.config()), self.stop.clone())
+                .or_exit(Exit::Failed)?;
         let serving = async move {
             if let Err(err) = serving.await {
                 tracing::error!(%err, port = port.name(), "http server ended");

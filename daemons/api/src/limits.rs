@@ -25,8 +25,6 @@ pub const CONNECTION_IDLE_MAX: Duration = Duration::from_secs(120);
 pub const CONNECTION_BUSY_MAX: Duration = Duration::from_secs(300);
 /// A connection is closed when its client reads no byte of an answer for this time, because a large answer holds memory that others need.
 pub const ANSWER_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// Like [`CONNECTION_IDLE_MAX`], on the port for clients: browsers keep their connections, and there are many of them.
-pub const CLIENT_IDLE_MAX: Duration = Duration::from_secs(10);
 /// Largest request body on the port for clients. Unit: bytes.
 pub const CLIENT_BODY_BYTES_MAX: usize = 64 << 10;
 /// Like [`CLIENT_BODY_BYTES_MAX`], for an edit: a payload of the largest size in base64. Unit: bytes.
@@ -35,6 +33,10 @@ pub const CLIENT_EDIT_BYTES_MAX: usize = 2 << 20;
 pub const CLIENT_ANSWER_MAX: Duration = Duration::from_secs(120);
 /// Entries in an answer on the port for clients: messages, conversations, or members.
 pub const CLIENT_PAGE: u32 = 100;
+/// With `datasource.pull`, the members of a channel are read from the backend again when a user opens it after this time.
+pub const CLIENT_PULL_AGE: Duration = Duration::from_secs(60);
+/// Like [`CLIENT_PULL_AGE`], for the channels in a list of conversations.
+pub const CLIENT_LIST_PULL_AGE: Duration = Duration::from_secs(600);
 /// Newest messages of each conversation in a list on the port for clients.
 pub const CLIENT_RECENTS: i64 = 20;
 /// Rate limit of a client: one request in this interval, with bursts of `CLIENT_REQUESTS_AT_ONCE`. Above the limit, the answer is 503.

@@ -20,7 +20,7 @@ pub use client::Proxy;
 pub(crate) use headers::NODE;
 pub use inlet::{Inlet, Number};
 
-use crate::limits::{CLIENT_ANSWER_MAX, CLIENT_IDLE_MAX};
+use crate::limits::CLIENT_ANSWER_MAX;
 
 use crate::listen::Timeouts;
 
@@ -66,9 +66,9 @@ impl Port {
 
     /// Timeouts of its connections.
     #[must_use]
-    pub fn timeouts(self) -> Timeouts {
+    pub fn timeouts(self, config: &wk_config::Config) -> Timeouts {
         match self {
-            Self::Clients => Timeouts { idle: CLIENT_IDLE_MAX, answer: Some(CLIENT_ANSWER_MAX) },
+            Self::Clients => Timeouts { idle: config.clients.idle_timeout, answer: Some(CLIENT_ANSWER_MAX) },
             _ => Timeouts::default(),
         }
     }

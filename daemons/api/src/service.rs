@@ -22,13 +22,14 @@ use wk_backends::webhook::{self, Prepared};
 use wk_business::config::Config;
 use wk_business::conversations::Turns;
 use wk_business::erasures::Erasures;
+use wk_business::events::idle::end_idle_streams;
 use wk_business::fault::Bug;
 use wk_business::metrics::{ApiMetrics, EndpointMetrics};
-use wk_business::node::LiveNode;
 use wk_business::node::answers::Answers;
 use wk_business::node::monitor::Neighbours;
 use wk_business::node::owners::Owners;
 use wk_business::node::waiting_events::Outcomes;
+use wk_business::node::{LiveNode, Node};
 use wk_business::operators::SignIn;
 use wk_business::operators::access::Access;
 use wk_business::plugins::PluginHost;
@@ -55,6 +56,7 @@ use crate::http::routes::{self, Api, Shared};
 use crate::http::status::Gate;
 use crate::incoming::Incoming;
 use crate::limits::{LINK_CLOSE_TIMEOUT, LINK_RING_BYTES, LINK_RING_ITEMS};
+use crate::listen;
 use crate::proxy::{self, Inlet};
 
 mod port;
@@ -167,12 +169,12 @@ impl Parts {
         let incoming = LinkServer::new(context.instance(), context.incarnation(), Arc::new(incoming));
         report_in_flight(context, links.clone(), incoming.clone(), bounds.clone(), &metrics);
         let (owners, ids) = (Owners::new(table.clone(), metrics.owner_retries.clone()), open_ids(context, &data, &tasks, &edges));
-        let me = context.instance();
-        let registry = context.metrics().clone();
-        let failures = metrics.gather_failures.clone();
+        let (me, registry, failures) = (context.instance(), context.metrics().clone(), metrics.gather_failures.clone());
         let monitor = Arc::new(Neighbours { data: data.clone(), owners: owners.clone(), me, registry, failures });
+        let node: Arc<dyn Node> = Arc::new(LiveNode { data: data.clone(), owners, ids, links, answers, outcomes });
         let api = Api::from(Shared {
-            node: Arc::new(LiveNode { data: data.clone(), owners, ids, links, answers, outcomes }),
+            pulls: line.as_ref().map(|line| line.for_readers(Arc::clone(&node))),
+            node,
             monitor,
             config: Arc::clone(&config),
             gate: gate.clone(),
@@ -325,6 +327,8 @@ async fn start(context: &Context, parts: &Parts, running: &mut Running) -> Resul
     let edges = parts.edges.clone();
     let erasing = Box::pin(erasing.run(parts.api.erasing()));
     parts.tasks.spawn(async move { edges.run_until_cancelled(threads.run(erasing)).await });
+    let (idle, edges) = (end_idle_streams(Arc::clone(&parts.api.node), context.config().channel.stream_timeout), parts.edges.clone());
+    parts.tasks.spawn(async move { edges.run_until_cancelled(idle).await });
     let webhook = &parts.config.webhook;
     let endpoints = webhook.endpoints.iter().map(|endpoint| Endpoint::open(endpoint, &parts.metrics));
     let endpoints: Vec<_> = endpoints.collect::<Result<_, _>>().or_exit(Exit::BadConfig)?;
@@ -348,7 +352,7 @@ async fn start(context: &Context, parts: &Parts, running: &mut Running) -> Resul
     if let Some(listener) = &parts.manager {
         let manager = routes::manager(parts.api.clone(), context.runtime_dir());
         parts.inlet.open(proxy::Port::Manager, manager.clone());
-        running.ports.push(Port::serve(proxy::Port::Manager, listener, None, manager, parts.metrics.connections.clone())?);
+        running.ports.push(Port::serve(listen::Timeouts::default(), listener, None, manager, parts.metrics.connections.clone())?);
     }
     if parts.manager.is_some() || parts.alerts.is_on() {
         let Shared { past, monitor, table, .. } = Shared::clone(&parts.api);
@@ -420,7 +424,7 @@ async fn serve(context: &Context, parts: &Parts, running: &mut Running) -> Resul
                 demo.start();
                 let router = demo.clone().router();
                 parts.inlet.open(proxy::Port::Demo, router.clone());
-                running.ports.push(Port::serve(proxy::Port::Demo, &listener, None, router, parts.metrics.connections.clone())?);
+                running.ports.push(Port::serve(listen::Timeouts::default(), &listener, None, router, parts.metrics.connections.clone())?);
             }
             _ = admit.requested() => {
                 parts.gate.open();
@@ -432,7 +436,7 @@ async fn serve(context: &Context, parts: &Parts, running: &mut Running) -> Resul
                 for (port, router) in business.into_iter().chain(parts.clients.iter().map(|clients| (proxy::Port::Clients, clients))) {
                     if let Some((_, listener, secure)) = parts.public.iter().find(|(name, ..)| *name == port) {
                         let connections = parts.metrics.connections.clone();
-                        running.ports.push(Port::serve(port, listener, secure.as_ref(), router.clone(), connections)?);
+                        running.ports.push(Port::serve(port.timeouts(context.config()), listener, secure.as_ref(), router.clone(), connections)?);
                     }
                     parts.inlet.open(port, router.clone());
                 }

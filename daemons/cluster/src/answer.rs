@@ -7,6 +7,7 @@ use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_telemetry::IntGauge;
 use wk_types::features::to_reply;
 
+use crate::channel::changes::LastChange;
 use crate::error::Refusal;
 
 /// Item in a stream of answers.
@@ -22,13 +23,15 @@ pub struct Answer {
 }
 
 /// State of the node that is sent with every answer.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Standing {
     pub features: u32,
     /// Less than twice the reserve is free on a disk.
     pub disk_short: bool,
     /// See [`crate::channel::gap::Restores::epoch`].
     pub content_epoch: u64,
+    /// Read when the answer is sent, so that the answer to an edit includes that edit.
+    pub last_change: LastChange,
 }
 
 impl Answer {
@@ -56,8 +59,8 @@ impl Answer {
     }
 
     fn reply(&self, error: Option<pb::Error>, result: Option<ReplyResult>) -> pb::Reply {
-        let Standing { features, disk_short, content_epoch } = self.standing;
-        pb::Reply { id: self.id, error, result, features: to_reply(features), disk_short, content_epoch }
+        let Standing { features, disk_short, content_epoch, ref last_change } = self.standing;
+        pb::Reply { id: self.id, error, result, features: to_reply(features), disk_short, content_epoch, changed_ms: last_change.get() }
     }
 
     fn send(mut self, error: Option<pb::Error>, result: Option<ReplyResult>) {

@@ -6,6 +6,7 @@
 mod by_age;
 mod by_id;
 mod claimed;
+mod current;
 mod edited;
 mod find;
 mod ids;
@@ -17,6 +18,7 @@ mod numbers;
 mod search;
 mod sorted;
 
+pub use current::current;
 pub use edited::edited;
 pub use find::{bytes, find, find_quickly};
 pub use list::{channels, rows};

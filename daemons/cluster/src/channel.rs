@@ -4,6 +4,7 @@
 //! the raft log, and [`rows`] defines the format of the database rows. Nothing here uses sockets or clocks.
 
 pub mod cache;
+pub mod changes;
 pub mod command;
 pub mod cursors;
 pub mod gap;

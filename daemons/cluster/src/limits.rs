@@ -47,8 +47,8 @@ pub const SPOOL_ROW_BYTES_MAX: usize = 3 << 20;
 pub const DEAD_LETTERS_MAX: u64 = 10_000;
 /// Maximum size of all dead letters of an endpoint. Unit: bytes.
 pub const DEAD_BYTES_MAX: u64 = 256 << 20;
-/// Maximum number of event keys and text pieces in one save of a stream.
-pub const EVENT_KEYS_MAX: usize = STREAM_KEYS_MAX;
+/// Maximum number of event keys and text pieces in one save of a stream. The two keys that end a message are always accepted.
+pub const EVENT_KEYS_MAX: usize = STREAM_KEYS_MAX + 2;
 /// Maximum size of one save of a stream: its texts and the names in it. Unit: bytes.
 pub const EVENTS_BYTES_MAX: usize = STREAM_BYTES_MAX + EVENT_KEYS_MAX * 5 * ID_BYTES_MAX;
 /// Maximum length of the name of a queue in the spool. Unit: bytes.
@@ -71,9 +71,11 @@ pub const COUNTED_MESSAGES_MAX: usize = 100;
 pub const POSITIONS_KEPT: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(30));
 /// Positions are cached this many times as long as it took to read them, within [`POSITIONS_KEPT`]. So one channel uses at most 1% of a core.
 pub const POSITIONS_KEPT_FACTOR: u32 = 100;
-/// Maximum number of channels whose read positions are cached. Above it, the oldest are dropped.
+/// Smallest number of members whose read positions are cached. Smaller channels are read for each request.
+pub const POSITIONS_MEMBERS_MIN: usize = 32;
+/// Maximum number of channels whose read positions are cached. Above it, the smallest are dropped.
 pub const POSITIONS_CHANNELS_MAX: usize = 64;
-/// Maximum number of members whose read positions are cached, in all channels. Each takes 16 bytes. Above it, the oldest channels are dropped.
+/// Maximum number of members whose read positions are cached, in all channels. Each takes 24 bytes. Above it, the oldest channels are dropped.
 pub const POSITIONS_MEMBERS_MAX: usize = 1_000_000;
 /// Maximum number of rows in one read or scan.
 pub const ROWS_MAX: u32 = 10_000;

@@ -213,7 +213,7 @@ pub struct Metrics {
 }
 
 /// Kinds of requests, in the order of `Request.op`.
-pub const REQUEST_KINDS: [&str; 28] = [
+pub const REQUEST_KINDS: [&str; 29] = [
     "append",
     "lookup",
     "read",
@@ -242,6 +242,7 @@ pub const REQUEST_KINDS: [&str; 28] = [
     "edited",
     "readers",
     "news",
+    "current",
 ];
 
 /// Kinds of requests in flight. A shutdown waits for writes. It does not wait for other requests, because a long poll may not end by itself.

@@ -250,14 +250,7 @@ impl Archive {
 impl Consumer for Archive {
     fn messages(&self, entry: &cluster::JournalEntry) -> Option<Vec<Message>> {
         let channel = Arc::new(entry.channel.clone()?);
-        let message = |stored: &Stored<'_>| Message {
-            channel: Arc::clone(&channel),
-            seq: stored.message_seq,
-            id: stored.message.message_id,
-            timestamp_s: stored.timestamp_s,
-            lane: 0,
-            body: kit_message(&channel, stored).encode_to_vec().into(),
-        };
+        let message = |stored: &Stored<'_>| Message::new(entry, &channel, stored, 0, kit_message(&channel, stored).encode_to_vec().into());
         Some(Stored::read_all(&entry.records).ok()?.iter().map(message).collect())
     }
 
@@ -336,7 +329,16 @@ mod tests {
 
     fn message(channel: &Arc<cluster::ChannelRef>, seq: u64) -> Message {
         let body = kit::Message { message_seq: seq, payload: "hi".into(), ..kit::Message::default() }.encode_to_vec().into();
-        Message { channel: Arc::clone(channel), seq, id: 1, timestamp_s: 1, lane: 0, body }
+        Message {
+            channel: Arc::clone(channel),
+            seq,
+            id: 1,
+            timestamp_s: 1,
+            lane: 0,
+            body,
+            change: wk_proto::cluster::v1::MessageChange::Unspecified,
+            version: 0,
+        }
     }
 
     #[test]

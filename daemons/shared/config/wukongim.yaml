@@ -18,6 +18,7 @@ httpsOnly: false                  # true: httpAddr, manager.addr and demo.addr a
 #   keyFile: /path/privkey.pem    # not set: the key is in certFile
 # httpAddr: 0.0.0.0:5001          # business API; default: this machine only without managerToken; all addresses with it, and in a container
 # managerToken: ""                # required header `token` of the API when set
+# allowedOrigins: [https://app.example.com]   # web pages that may call the API while there is no managerToken
 managerUID: ____manager
 tokenAuthOn: false                # true: CONNECT needs the token set by POST /user/token. Use true in production
 whitelistOffOfPerson: true        # true: allow lists of persons are not checked
@@ -31,6 +32,7 @@ connIdleTime: 3m                  # a connection without data for this long is c
 #   addr: 0.0.0.0:5400            # not set: no such port
 #   tls: true                     # with the certificate of tls; not set: a proxy in front of the port handles TLS
 #   deny: [/channel/readers]      # paths that clients cannot use
+#   idleTimeout: 10s              # idle connections are closed; behind a proxy that keeps connections, longer than its timeout
 #   editFor: 15m                  # users can edit their own messages for this time; not set: never
 #   secret: ""                    # your backend signs tokens of users with it, also without addr; two while you change it
 # external:                       # addresses that /route returns; not set: those of this machine
@@ -69,6 +71,7 @@ trace:
 
 channel:
   subscriberCompressOfCount: 0    # a longer list of receivers is compressed in webhooks; 0: never
+  streamTimeout: 10m              # the node ends a stream that has had no event for this long; 0: never
 conversation:
   on: true
   syncInterval: 1m                # no effect yet
@@ -90,12 +93,12 @@ webhook:
   msgNotifyEventPushInterval: 500ms
   msgNotifyEventCountPerPush: 100
   msgNotifyEventRetryMaxCount: 5
-  # focusEvents: [msg.offline]    # msg.notify, msg.offline, user.onlinestatus; default: all
+  # focusEvents: [msg.offline]    # default: msg.notify, msg.offline, user.onlinestatus; there is also msg.updated
   # offlineAfter: 10s             # also send msg.offline if a phone has not acknowledged a message for this long; 1s to 3m
   # endpoints:                    # further backends, each with a queue of its own
   #   - name: orders
   #     url: https://orders/im    # grpc://host:port for gRPC
-  #     events: [msg.notify]      # default: all
+  #     events: [msg.notify]      # as focusEvents
   #     channelTypes: [1, 2]      # default: all
   #     secret: whsec_...         # signs each request; two while you change it
   #     batch: false              # true: msg.offline is an array

@@ -14,6 +14,12 @@ use wk_testkit::sdk::{Sdk, User};
 use crate::edits::edit;
 
 mod access;
+mod lab;
+mod port;
+mod readers;
+mod recalls;
+mod sign_out;
+mod streams;
 
 const PERSON: u8 = 1;
 const GROUP: u8 = 2;
@@ -83,20 +89,20 @@ async fn chat(node: &Node) -> anyhow::Result<()> {
     ben.tell(json!({"cmd": "open", "channel_id": "ann", "channel_type": PERSON})).await?;
     let opened = ben.wait("opened", |_| true).await?;
     ensure!(opened["messages"][0]["text"] == "at two", "{opened}");
-    edit(&api, "ann", ("ben", PERSON), &id, 0, &json!({"type": 1, "content": "at three"})).await?;
-    ben.wait("updated", |message| message["text"] == "at three" && message["stale"] == false).await?;
 
     // Both users try to edit the message through the port for clients. Only the author is allowed to.
     for (uid, expected) in [("ben", Some("not_yours")), ("ann", None)] {
         let peer = if uid == "ann" { "ben" } else { "ann" };
         let asked = json!({
-            "channel_id": peer, "channel_type": PERSON, "message_id": id, "expected_version": "1", "expected_content_epoch": "",
+            "channel_id": peer, "channel_type": PERSON, "message_id": id, "expected_version": "0", "expected_content_epoch": "",
             "request_id": uid, "payload": STANDARD.encode(json!({"type": 1, "content": "at four"}).to_string()),
         });
         let (status, answer) = Api::of_user(&port, uid, &token(uid))?.post("/message/update", &asked).await?;
         ensure!(status == if expected.is_some() { 403 } else { 200 } && answer["code"].as_str() == expected, "{uid}: {status} {answer}");
     }
     ben.wait("updated", |message| message["text"] == "at four").await?;
+    edit(&api, "ann", ("ben", PERSON), &id, 1, &json!({"type": 1, "content": "at five"})).await?;
+    ben.wait("updated", |message| message["text"] == "at five" && message["stale"] == false).await?;
     // When a chat is marked as read on one device, the user's other device is notified.
     let read = json!({"channel_id": "ann", "channel_type": PERSON});
     Api::of_user(&port, "ben", &token("ben"))?.must("/conversations/clearUnread", &read).await?;

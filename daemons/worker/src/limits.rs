@@ -155,6 +155,8 @@ pub const GATEWAY_BYTES_MAX: usize = 4 << 20;
 pub const LATE_BYTES_MAX: usize = 64 << 20;
 /// Frames per connection that wait for their RECVACK. Above it, a new frame replaces the oldest one.
 pub const RETRY_FRAMES_MAX: usize = 256;
+/// Maximum number of messages that one request compares with the stored ones before they are resent.
+pub const RESEND_MESSAGES_MAX: usize = 128;
 /// Bytes of the frames per connection that wait for their RECVACK. Unit: bytes.
 pub const RETRY_BYTES_MAX: usize = 512 << 10;
 /// Time for a user to reconnect after the user's last connection of level master has ended. After it, the backend is notified of messages without a

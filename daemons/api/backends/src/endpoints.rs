@@ -4,6 +4,7 @@
 //! endpoints through the trait [`Endpoints`].
 
 mod letters;
+mod offline_letters;
 mod service;
 
 use bytes::Bytes;

@@ -15,6 +15,10 @@ pub const DATASOURCE_BYTES_MAX: usize = 8 << 20;
 
 /// Channels whose rows are read from the datasource in parallel.
 pub const PULLS_MAX: usize = 32;
+/// Like [`PULLS_MAX`], for readers on the port for clients.
+pub const READER_PULLS_MAX: usize = 16;
+/// Maximum number of channels for which the time of the last such request is kept. Above it, all are forgotten.
+pub const READER_PULLS_CHANNELS_MAX: usize = 100_000;
 /// Maximum number of channels that wait to be read. Further requests are dropped, and the workers repeat them.
 pub const PULLS_WAITING_MAX: usize = 65_536;
 /// Timeout of all queries to the datasource about one channel, and of the changes that follow. A message waits for them.

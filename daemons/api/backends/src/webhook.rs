@@ -2,7 +2,7 @@
 //!
 //! Parts
 //! - An [`endpoint`] is a backend with its client ([`sender`], [`grpc`]), whose requests are signed ([`signature`]).
-//! - `msg.notify` comes from the journal, which [`wk_journal`] follows in commit order. [`notify`] sends its messages.
+//! - `msg.notify` and `msg.updated` come from the journal, which [`wk_journal`] follows in commit order. [`notify`] sends them.
 //! - `msg.offline` and `user.onlinestatus` come from workers, and are called [`notices`].
 //! - [`operate`] has the state and the actions for operators. [`super::endpoints`] sends dead letters again.
 //!
@@ -19,7 +19,7 @@ mod failing;
 mod grpc;
 mod names;
 pub mod notices;
-mod notify;
+pub(crate) mod notify;
 mod operate;
 pub mod sender;
 pub mod signature;
@@ -135,7 +135,7 @@ pub async fn prepare(parts: &Parts, endpoints: &[Arc<Endpoint>]) -> Result<Prepa
     let mut ready = Vec::with_capacity(endpoints.len());
     for endpoint in endpoints {
         let (consumer, replay) = (consumer(endpoint.name()), replay(endpoint.name()));
-        let (live, replay) = if endpoint.settings.notify {
+        let (live, replay) = if endpoint.settings.notify || endpoint.settings.updated {
             (Some(followers.register(&consumer).await?), followers.unfinished(&replay).await?)
         } else {
             unregister(followers, &consumer).await?;

@@ -5,8 +5,8 @@ use prost::Message as _;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::query::Of;
 use wk_rpc::CallError;
-use wk_token::{Keys, Login};
-use wk_types::channel::{CMD_SUFFIX, Source, internal_id, person_peer, source};
+use wk_token::{Keys, Login, Refusal};
+use wk_types::channel::{CMD_SUFFIX, Source, addressee, internal_id, person_peer, source};
 use wk_types::permission::{self, Facts, Info, Question};
 use wk_types::{ChannelKey, ChannelType, DeviceFlag, Reason};
 
@@ -20,8 +20,7 @@ use crate::limits::QUERIES_PAGE;
 use crate::node::{Node, NodeError};
 use crate::text::{same, unix_ms};
 
-/// Device flags of apps, browsers and PCs: a user may have a token for each.
-const DEVICE_FLAGS: std::ops::Range<u8> = 0..3;
+const NOT_THE_TOKEN: &str = "this is not the token of this user: log in again";
 
 /// A channel as one reader sees it: without the messages that this reader has deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,22 +40,29 @@ pub(crate) fn unavailable(text: &'static str) -> impl Fn(NodeError) -> ApiError 
 /// # Errors
 /// [`Code::Unauthorized`], [`Code::Banned`] or [`Code::Unavailable`].
 pub async fn check_user(node: &dyn Node, uid: &str, token: &str, keys: &Keys) -> Result<(), ApiError> {
-    let refused = || ApiError::Coded(Code::Unauthorized, "this is not the token of this user: log in again".into());
+    let refused = || ApiError::Coded(Code::Unauthorized, NOT_THE_TOKEN.into());
     if check_uid(uid).is_err() || token.is_empty() {
         return Err(refused());
     }
     let row = |table: pb::Table, sub| pb::Query { of: Some(Of::Row(pb::RowKey { table: table.into(), id: uid.to_owned(), sub })) };
     let bans = row(pb::Table::ChannelInfo, ChannelType::PERSON.0.into());
-    let queries = [bans].into_iter().chain(DEVICE_FLAGS.map(|flag| row(pb::Table::Device, flag.into()))).collect();
+    let queries = [bans].into_iter().chain(DeviceFlag::STANDARD.map(|flag| row(pb::Table::Device, flag.0.into()))).collect();
     let mut found = answers(node, queries).await.map_err(unavailable(NOT_READ))?.into_iter().map(|answer| answer.value.unwrap_or_default());
     let bans = pb::ChannelInfoRow::decode(&*found.next().unwrap_or_default());
     let now_ms = unix_ms();
     // Always compare with all tokens, so that the response time reveals nothing about them.
-    let is_own = DEVICE_FLAGS.zip(found).fold(false, |is_own, (flag, row)| {
-        let Ok(pb::DeviceRow { token: stored, quit_ms, .. }) = pb::DeviceRow::decode(&*row) else { return is_own };
-        let is_signed = keys.level(token, &Login { uid, flag: DeviceFlag(flag), quit_ms, now_ms }).is_some();
-        is_own | is_signed | (same(stored.as_bytes(), token.as_bytes()) && !stored.is_empty())
-    });
+    let (mut is_own, mut cause) = (false, Refusal::Flag);
+    for (flag, row) in DeviceFlag::STANDARD.into_iter().zip(found) {
+        let Ok(pb::DeviceRow { token: stored, quit_ms, .. }) = pb::DeviceRow::decode(&*row) else { continue };
+        let signed = keys.level(token, &Login { uid, flag, quit_ms, now_ms });
+        // A signed token is for one device class, and the check for that class has the cause.
+        cause = signed.err().filter(|refusal| *refusal != Refusal::Flag).unwrap_or(cause);
+        is_own |= signed.is_ok() | (same(stored.as_bytes(), token.as_bytes()) && !stored.is_empty());
+    }
+    if !is_own && keys.may_have_signed(token) {
+        cause.log(uid);
+        return Err(ApiError::Coded(Code::Unauthorized, format!("{NOT_THE_TOKEN} ({cause})").into()));
+    }
     if !is_own {
         return Err(refused());
     }
@@ -136,6 +142,7 @@ pub async fn check_writer(node: &dyn Node, uid: &str, channel: &ChannelKey, pers
     let peer = if channel.kind == ChannelType::PERSON { person_peer(&channel.id, uid) } else { None };
     // In a personal chat, the lists of the receiver apply.
     let owner = Target::of_channel(peer.unwrap_or(&channel.id), channel.kind.0);
+    let addressee = addressee(channel.kind, &channel.id, uid).unwrap_or(uid);
     let row = |id: &str, kind: ChannelType| Of::Row(Target::of_channel(id, kind.0).row());
     let contains = |list: pb::ListKey, member: &str| Of::Contains(pb::MemberKey { list: Some(list), member: member.to_owned() });
     let queries = [
@@ -144,14 +151,15 @@ pub async fn check_writer(node: &dyn Node, uid: &str, channel: &ChannelKey, pers
         contains(Target::GLOBAL.list(pb::List::SystemUids), uid),
         contains(Target::GLOBAL.list(pb::List::SystemUids), peer.unwrap_or(uid)),
         contains(owner.list(pb::List::Deny), uid),
+        contains(Target::of_channel(addressee, ChannelType::PERSON.0).list(pb::List::Deny), uid),
         contains(owner.list(pb::List::Subscribers), uid),
         contains(owner.list(pb::List::Allow), uid),
         Of::Count(owner.list(pb::List::Allow)),
     ];
     let found = answers(node, queries.map(|of| pb::Query { of: Some(of) }).into()).await.map_err(unavailable(NOT_READ))?;
     let unreadable = || unavailable(NOT_READ)(CallError::Mismatch.into());
-    let [user, info, sender, receiver, denied, member, allowed, allow_any] =
-        <[pb::Answer; 8]>::try_from(found).map_err(|_| unreadable())?;
+    let [user, info, sender, receiver, denied, blocked, member, allowed, allow_any] =
+        <[pb::Answer; 9]>::try_from(found).map_err(|_| unreadable())?;
     let now_ms = unix_ms();
     let state = |answer: pb::Answer| {
         let row = pb::ChannelInfoRow::decode(&*answer.value.unwrap_or_default()).map_err(|_| unreadable())?;
@@ -164,6 +172,7 @@ pub async fn check_writer(node: &dyn Node, uid: &str, channel: &ChannelKey, pers
         system_sender: is_there(sender),
         system_receiver: is_there(receiver),
         denied: is_there(denied),
+        blocked: is_there(blocked),
         member: is_there(member),
         allow_any: is_there(allow_any),
         allowed: is_there(allowed),

@@ -43,6 +43,7 @@ actions! {
     SetList { list: List, channel: Channel, users: Users },
     EmptyList { list: List, channel: Channel },
     KeepMessages { channel: Channel, with: With },
+    RecallMessage { seq: Text, sender: User, channel: Channel, id: Id },
     DeleteMessage { seq: Text, sender: User, channel: Channel, id: Id },
     DeleteMessages { channel: Channel, with: With },
     DeleteOldMessages { channel: Channel, days: Text },

@@ -3,30 +3,31 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use wk_link::item::{EditNotice, Receivers};
+use serde::Deserialize;
+use wk_link::item::{Deliver, EditNotice, Receivers};
 use wk_link::record::Stored;
 use wk_proto::cluster::v1 as pb;
+use wk_proto::cluster::v1::MessageChange;
 use wk_rpc::CallError;
+use wk_types::channel::{Source, named_id, source};
 use wk_types::features::EDITS;
 use wk_types::limits::PAYLOAD_BYTES_MAX;
-use wk_types::{ChannelKey, MessageId, MessageSeq};
+use wk_types::{ChannelKey, ChannelType, MessageId, MessageSeq};
 
 use crate::access::{View, unavailable};
-use crate::dto::{AskedId, MessageUpdate, MessageUpdates, UpdatedMessage, UpdatedMessages, WithData};
+use crate::dto::{AskedId, Blob, MessageSend, MessageUpdate, MessageUpdates, SendHeader, UpdatedMessage, UpdatedMessages, WithData};
 use crate::error::{ApiError, Code};
 use crate::events::view::{fill, is_open, streams};
 use crate::history::{decode_page, name_as_asked, reference, strict_log};
 use crate::ids::meant;
 use crate::limits::{REQUEST_ID_BYTES_MAX, UPDATES_LIMIT, UPDATES_LIMIT_MAX};
 use crate::node::Node;
-use crate::sending::SETTING_STREAM;
+use crate::sending::{self, SETTING_STREAM, SYNC_ONCE};
 use crate::text::unix_ms;
 use crate::{beginnings, room};
 
 const NOT_EDITED: &str = "编辑消息失败！";
 const NOT_READ: &str = "获取消息失败！";
-/// Flag of a command message.
-const SYNC_ONCE: u8 = 4;
 
 fn refuse(code: Code, text: impl Into<Cow<'static, str>>) -> ApiError {
     ApiError::Coded(code, text.into())
@@ -46,9 +47,61 @@ impl Author<'_> {
         if stored.message.from_uid != self.uid || stored.message.client_seq == 0 {
             return Err(refuse(Code::NotYours, "only its author can edit this message"));
         }
+        if self.is_overruled(stored) {
+            return Err(refuse(Code::EditedByBackend, "a backend has edited or recalled this message, so you cannot edit it"));
+        }
         let age_s = u64::try_from(now_s.saturating_sub(stored.timestamp_s)).unwrap_or(0);
         if age_s > self.within.as_secs() { Err(refuse(Code::TooLate, "this message is too old to be edited")) } else { Ok(()) }
     }
+
+    /// Whether a backend made the last edit. Edits from before feature level 7 do not say who made them; of those, only a recall by somebody else counts.
+    fn is_overruled(self, stored: &Stored<'_>) -> bool {
+        match stored.edited.map(|edited| edited.change) {
+            Some(MessageChange::Unspecified) => Recall::of(stored.message.payload).is_some_and(|recall| recall.revoker != self.uid),
+            change => change == Some(MessageChange::BackendEdit),
+        }
+    }
+}
+
+/// Payload of a recalled message (`docs/edits.md`).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Recall {
+    /// Who has recalled the message, as the payload says. May be empty.
+    pub revoker: String,
+}
+
+impl Recall {
+    /// Message type of a recall.
+    const TYPE: u32 = 1999;
+
+    /// Reads a payload. `None`: it is no recall.
+    pub fn of(payload: &[u8]) -> Option<Self> {
+        #[derive(Default, Deserialize)]
+        #[serde(default)]
+        struct Fields {
+            r#type: serde_json::Value,
+            revoke: serde_json::Value,
+            revoker: serde_json::Value,
+        }
+        let fields = serde_json::from_slice::<Fields>(payload).ok().filter(|fields| fields.r#type == Self::TYPE || fields.revoke == 1)?;
+        Some(Self { revoker: fields.revoker.as_str().unwrap_or_default().to_owned() })
+    }
+
+    /// Encodes the payload.
+    pub fn payload(&self) -> Vec<u8> {
+        let (extra, revoker) = ([serde_json::json!({ "uid": self.revoker, "name": self.revoker })], &self.revoker);
+        let fields =
+            serde_json::json!({ "type": Self::TYPE, "content": "{0} recalled a message", "extra": extra, "revoke": 1, "revoker": revoker });
+        fields.to_string().into_bytes()
+    }
+}
+
+/// Message that a request names.
+struct Target {
+    id: MessageId,
+    seq: MessageSeq,
+    /// Refusal for a request that can only be a retry of the last edit. It applies if the request turns out to be a new one.
+    unless_retry: Option<ApiError>,
 }
 
 /// `POST /message/update`. `author`: `None` for a backend, which may edit all messages.
@@ -66,21 +119,19 @@ pub async fn update(node: &dyn Node, request: MessageUpdate, author: Option<Auth
     if request.expected_content_epoch.0.is_some_and(|epoch| epoch != node.content_epoch()) {
         return Err(refuse(Code::ContentEpochConflict, "a backup was restored since: read the message again"));
     }
-    let (message_id, message_seq) = find(node, &channel, asked, author).await?;
+    let Target { id: message_id, seq: message_seq, unless_retry } = find(node, &channel, (asked, expected_version), author).await?;
     let ask = pb::EditRequest {
         channel: Some(reference(&channel)),
         message_seq: u32::try_from(message_seq).unwrap_or(u32::MAX),
         expected_version,
         request_id: request.request_id,
         payload: request.payload.0.into(),
+        change: if author.is_some() { MessageChange::UserEdit } else { MessageChange::BackendEdit }.into(),
     };
     let reply = node.edit(ask).await.map_err(unavailable(NOT_EDITED))?;
     match reply.result() {
         pb::EditResult::Done => {}
-        pb::EditResult::Conflict => {
-            let text = format!("the message has the version {}, not {expected_version}: read it again", reply.version);
-            return Err(refuse(Code::VersionConflict, text));
-        }
+        pb::EditResult::Conflict => return Err(unless_retry.unwrap_or_else(|| conflict(reply.version, expected_version))),
         pb::EditResult::Missing => return Err(missing()),
         pb::EditResult::Unspecified => return Err(unavailable(NOT_EDITED)(CallError::Mismatch.into())),
     }
@@ -89,12 +140,51 @@ pub async fn update(node: &dyn Node, request: MessageUpdate, author: Option<Auth
     let channel_type = channel.kind;
     let receivers = Receivers::NONE;
     node.announce_edit(&EditNotice { updated_at_ms, message_id, message_seq, version, channel_type, channel_id, receivers });
+    if let Some(author) = author {
+        notify_phones(node, &channel, author.uid).await;
+    }
     Ok(WithData::new(UpdatedMessage {
         message_id: message_id.to_string(),
         message_seq: message_seq.to_string(),
         version: version.to_string(),
         updated_at_ms,
     }))
+}
+
+/// Sends the command `syncMessageExtra`, after which the mobile SDKs fetch the edits of a channel. It is not stored, because they also fetch them
+/// when a chat is opened. An empty `sender` is the system account.
+pub async fn notify_phones(node: &dyn Node, channel: &ChannelKey, sender: &str) {
+    // The two users of a chat know it under different names. An empty list means all members.
+    let commands: Vec<(Vec<String>, &str)> = match source(channel.kind, &channel.id) {
+        Source::Fixed(uids) => uids.into_iter().map(|uid| (vec![uid.to_owned()], name_for(channel, uid))).collect(),
+        Source::Members(_) => vec![(Vec::new(), &channel.id)],
+    };
+    for (subscribers, channel_id) in commands {
+        let param = serde_json::json!({ "channel_id": channel_id, "channel_type": channel.kind.0 });
+        let request = MessageSend {
+            header: SendHeader { no_persist: 1, sync_once: 1, ..SendHeader::default() },
+            client_msg_no: format!("{}{}", Deliver::EDIT_COMMAND, sending::fresh_number()),
+            from_uid: sender.to_owned(),
+            channel_id: if subscribers.is_empty() { channel_id.to_owned() } else { String::new() },
+            channel_type: if subscribers.is_empty() { channel.kind.0 } else { 0 },
+            subscribers,
+            payload: Blob(serde_json::json!({ "type": 99, "cmd": "syncMessageExtra", "param": param }).to_string().into_bytes()),
+            ..MessageSend::default()
+        };
+        if let Err(err) = sending::send(node, request).await {
+            tracing::debug!(%err, channel_id, "cannot notify phones of an edit");
+        }
+    }
+}
+
+/// Id under which a user knows a chat of two. For an agent channel, that is the agent for its user, and the internal id for the agent.
+fn name_for<'a>(channel: &'a ChannelKey, uid: &str) -> &'a str {
+    let agent = channel.id.strip_prefix(uid).and_then(|rest| rest.strip_prefix('@')).filter(|_| channel.kind == ChannelType::AGENT);
+    agent.unwrap_or_else(|| named_id(channel.kind, &channel.id, "", uid))
+}
+
+fn conflict(version: u32, expected: u32) -> ApiError {
+    refuse(Code::VersionConflict, format!("the message has the version {version}, not {expected}: read it again"))
 }
 
 /// Checks the fields of a request, without reading the message. Returns the expected version.
@@ -116,13 +206,13 @@ fn missing() -> ApiError {
     refuse(Code::MessageNotFound, "the channel has no such message")
 }
 
-/// Id and sequence of a message that can be edited.
+/// Finds a message, and checks that it can be edited.
 async fn find(
     node: &dyn Node,
     channel: &ChannelKey,
-    asked: AskedId,
+    (asked, expected): (AskedId, u32),
     author: Option<Author<'_>>,
-) -> Result<(MessageId, MessageSeq), ApiError> {
+) -> Result<Target, ApiError> {
     let ids = meant(node, channel, &[asked], NOT_EDITED).await;
     // The cluster did not answer, or the id could mean several messages.
     let ids = ids.map_err(|err| if err == ApiError::text(NOT_EDITED) { refuse(Code::Unavailable, NOT_EDITED) } else { err })?;
@@ -131,16 +221,24 @@ async fn find(
     let reply = room::read(|| node.find(request.clone()), |reply: &pb::FindReply| reply.records.len()).await.map_err(&failed)?;
     let stored = Stored::read_all(&reply.records).map_err(|_| failed(CallError::Mismatch.into()))?;
     let Some(found @ Stored { message_seq, message, .. }) = stored.first() else { return Err(missing()) };
-    author.map_or(Ok(()), |author| author.check(found, unix_ms() / 1000))?;
-    if message.flags & SYNC_ONCE != 0 {
+    let unless_retry = match author.and_then(|author| author.check(found, unix_ms() / 1000).err()) {
+        Some(late @ ApiError::Coded(Code::TooLate, _)) if expected < found.version() => Some(late),
+        Some(refusal) => return Err(refusal),
+        None => None,
+    };
+    // The checks here are about the version that was read, so the edit must not apply to a later one.
+    if expected > found.version() {
+        return Err(conflict(found.version(), expected));
+    }
+    // Only commands and streams of backends count. Otherwise a user could set a flag, so that no moderator can recall the message.
+    if message.flags & SYNC_ONCE != 0 && message.client_seq == 0 {
         return Err(refuse(Code::MessageNotUpdatable, "commands cannot be edited"));
     }
-    // Only streams of backends count. Otherwise a user could set the stream bit, so that no moderator can recall the message.
     let is_stream = message.setting & SETTING_STREAM != 0 && !message.client_msg_no.is_empty() && message.client_seq == 0;
     if is_stream && is_open(node, channel, message.client_msg_no).await.map_err(&failed)? {
         return Err(refuse(Code::MessageNotUpdatable, "the stream has not ended yet"));
     }
-    Ok((message.message_id, *message_seq))
+    Ok(Target { id: message.message_id, seq: *message_seq, unless_retry })
 }
 
 /// `POST /channel/messageupdates`.
@@ -185,7 +283,7 @@ pub async fn list_view(node: &dyn Node, request: MessageUpdates, View { channel,
 
 #[cfg(test)]
 mod tests {
-    use wk_link::record::Message;
+    use wk_link::record::{Edited, Message};
 
     use super::*;
 
@@ -214,5 +312,17 @@ mod tests {
         assert_eq!(check("ann", 900), None, "the clock of another node");
         let by_backend = Stored { message: Message { client_seq: 0, ..message }, ..stored };
         assert_eq!(check_one("ann", 1000, &by_backend), Some(Code::NotYours), "a backend wrote it in the name of ann");
+        let after = |change, revoker: &str| {
+            let payload = Recall { revoker: revoker.into() }.payload();
+            let edited = Some(Edited { version: 1, time_ms: 0, request: 0, change });
+            check_one("ann", 1000, &Stored { message: Message { payload: &payload, ..message }, edited, ..stored })
+        };
+        let closed = Some(Code::EditedByBackend);
+        assert_eq!([after(MessageChange::BackendEdit, "ann"), after(MessageChange::UserEdit, "mod")], [closed, None]);
+        assert_eq!(
+            [after(MessageChange::Unspecified, "mod"), after(MessageChange::Unspecified, "ann")],
+            [closed, None],
+            "edits of release 0.3"
+        );
     }
 }

@@ -19,6 +19,10 @@ pub use webhook::{Address, Endpoint, Types, Webhook};
 pub struct Config {
     /// `managerToken`: header `token` of every request on the business port, when set.
     pub manager_token: Secret,
+    /// `allowedOrigins`: web pages that may call the business port while there is no manager token.
+    pub allowed_origins: Vec<String>,
+    /// `limits.messagesPerSecond`, which also limits the edits of each user. 0: no limit.
+    pub messages_per_second: u32,
     /// `mode: release`: the docs page answers 403.
     pub release: bool,
     /// `external.tcpAddr`.
@@ -144,6 +148,8 @@ impl Config {
         let [tcp_addr, ws_addr, wss_addr, tls_addr] = for_clients;
         Ok(Self {
             manager_token: config.manager_token.clone(),
+            allowed_origins: config.allowed_origins.clone(),
+            messages_per_second: config.limits.messages_per_second,
             release: config.mode == wk_config::Mode::Release,
             tcp_addr,
             ws_addr,

@@ -265,12 +265,13 @@ async fn read_up_to(
     let (head, row) = stand(node, uid, channel, newest).await.map_err(|err| internal(INTERNAL, &err))?;
     let read = seen.map_or_else(|| read_for(&head, unread), |seen| seen.min(head.last));
     // If there is no conversation, `IfPresent` changes nothing.
-    let has_moved = row.map_or(read > 0 && how != pb::How::IfPresent, |row| read > row.read);
+    let before = row.as_ref().map_or(0, |row| row.read);
+    let has_moved = row.map_or(read > 0 && how != pb::How::IfPresent, |row| read > row.read.min(row.seen.unwrap_or(row.read)));
     if has_moved {
         change(node, uid, channel, pb::ConversationChange { read: Some(read), how: how.into(), ..pb::ConversationChange::default() })
             .await?;
     }
-    Ok(has_moved.then_some(read))
+    Ok(has_moved.then_some(read.max(before)))
 }
 
 /// Reads the head of a channel and the user's conversation. The head also has the first sequence of the last `newest` messages. A command log

@@ -261,6 +261,9 @@ async fn own(from: Sources<'_>, uid: &str, has_former: bool, gone: &mut Gone) ->
     // conversations if a later user has this uid.
     person.change(from.node, commands).await?;
     gone.devices += devices.len() as u64;
+    if signed_out_ms.is_some() {
+        crate::users::next_second().await;
+    }
     Ok(is_barred)
 }
 

@@ -59,6 +59,8 @@ pub enum Code {
     NotYours,
     /// 403: the message is too old to be edited by its author.
     TooLate,
+    /// 403: a backend has edited or recalled the message, so its author may not change it any more.
+    EditedByBackend,
     /// 403: a hook or a plugin checks all messages, but would not see this edit.
     AskYourBackend,
     /// 404.
@@ -83,6 +85,7 @@ impl Code {
             Self::MayNotWrite => (StatusCode::FORBIDDEN, "may_not_write"),
             Self::NotYours => (StatusCode::FORBIDDEN, "not_yours"),
             Self::TooLate => (StatusCode::FORBIDDEN, "too_late"),
+            Self::EditedByBackend => (StatusCode::FORBIDDEN, "edited_by_backend"),
             Self::AskYourBackend => (StatusCode::FORBIDDEN, "ask_your_backend"),
             Self::MessageNotFound => (StatusCode::NOT_FOUND, "message_not_found"),
             Self::VersionConflict => (StatusCode::CONFLICT, "version_conflict"),
@@ -205,7 +208,7 @@ mod tests {
         let failed = || internal(INTERNAL, &NodeError::SendFailed);
         assert_eq!(failed(), ApiError::text(INTERNAL));
         let for_client = async {
-            room::for_client();
+            room::for_client("ann");
             failed()
         };
         assert_eq!(room::scope(for_client).await, ApiError::Coded(Code::Unavailable, INTERNAL.into()));

@@ -2,4 +2,5 @@
 //! events to the owner of their channel, and reads running streams from it.
 
 pub mod append;
+pub mod idle;
 pub mod view;

@@ -14,6 +14,8 @@ pub const REQUEST_THREADS_MAX: usize = 16;
 pub const CLIENT_SYNC_BYTES_MAX: usize = 4 << 20;
 /// Like [`ANSWERS_KIB_MAX`], for all answers on the port for clients. Unit: KiB.
 pub const CLIENT_ANSWERS_KIB_MAX: u32 = 128 << 10;
+/// Maximum number of answers of one user that count towards [`CLIENT_ANSWERS_KIB_MAX`], from their first read until they are sent. Further ones wait.
+pub const USER_LARGE_ANSWERS_MAX: usize = 2;
 /// Like [`READS_MAX`], on the port for clients.
 pub const CLIENT_READS_MAX: usize = 32;
 /// Burst size of the rate limit for each client, see `CLIENT_REQUEST_EVERY`.
@@ -107,6 +109,12 @@ pub const FIND_MESSAGES_MAX: usize = 10_000;
 pub const SCAN_PAGE_MEMBERS: u32 = 5000;
 /// Streams that are queried in parallel for an answer with messages.
 pub const STREAMS_AT_ONCE: usize = 100;
+/// Shortest and longest period of the search for idle streams. Within them, it is a tenth of `channel.streamTimeout`.
+pub const IDLE_STREAMS_PERIOD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// Number of streams that this search reads at a time.
+pub const IDLE_STREAMS_PAGE: u32 = 256;
+/// Maximum number of idle streams that are ended in parallel.
+pub const IDLE_STREAMS_ENDED_AT_ONCE: usize = 32;
 /// Bytes of stream texts in one answer. Later messages come without their texts. Unit: bytes.
 pub const EVENTS_BYTES_MAX: usize = 64 << 20;
 /// Default number of events in one answer of `/message/eventsync`. Source: `docs/protocol/http.md` §7.

@@ -10,14 +10,14 @@ pub mod waiting_events;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
-use wk_link::item::{ApiSendack, EditNotice, Encoder, Event, Sendack};
+use wk_link::item::{ApiSendack, EditNotice, Encoder, Event, MessagesDeleted, Sendack};
 use wk_link::{Keep, Kind, LinkSet, Outgoing};
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::worker::v1 as worker;
 use wk_rpc::{CallError, ClusterData, IdSupply};
 use wk_telemetry::trace::{self, Step};
 use wk_types::features::{CONVERSATIONS, RETENTION};
-use wk_types::{Bucket, ChannelKey, MessageId, Reason};
+use wk_types::{Bucket, ChannelKey, ChannelType, MessageId, Reason};
 
 use crate::limits::{CLUSTER_DEADLINE, CLUSTER_RETRY_PAUSE, SEND_DEADLINE};
 use answers::Answers;
@@ -123,9 +123,9 @@ pub trait Node: Send + Sync + 'static {
     /// is opened.
     fn announce_edit(&self, _edited: &EditNotice<'_>) {}
     /// Stored state of streams.
-    async fn events(&self, streams: Vec<cluster::EventsOf>) -> Result<Vec<cluster::Events>, NodeError>;
+    async fn events(&self, request: cluster::EventsRequest) -> Result<Vec<cluster::Events>, NodeError>;
     /// Current state of streams, in the same order. If an entry has no keys, the stored state is current.
-    async fn running_events(&self, streams: Vec<cluster::EventsOf>) -> Vec<cluster::Events>;
+    async fn running_events(&self, request: cluster::EventsRequest) -> Vec<cluster::Events>;
     /// A fresh message id.
     async fn message_id(&self) -> Result<MessageId, NodeError>;
     /// Sends an encoded `ChannelSend` with this id to the owner of the bucket. Returns whether the message was stored or refused by the rules.
@@ -152,6 +152,20 @@ pub struct LiveNode {
 impl std::fmt::Debug for LiveNode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("LiveNode").finish_non_exhaustive()
+    }
+}
+
+impl LiveNode {
+    /// Tells the owner of a channel that messages may have been deleted, so that it refuses the next event of their streams. Later events use the same
+    /// link, so they cannot overtake the notice. If it is lost, the owner notices the deletion when it saves the stream.
+    fn announce_deletion(&self, channel: Option<&cluster::ChannelRef>, outcome: Result<u64, NodeError>) -> Result<u64, NodeError> {
+        // UNTIL 0.5: the check of the kind. An older channel worker does not know it.
+        if let Some(channel) = channel.filter(|_| self.links.knows(Kind::MessagesDeleted)) {
+            let key = ChannelKey::new(&*channel.id, ChannelType(u8::try_from(channel.r#type).unwrap_or(0)));
+            let body = Encoder::default().encode(&MessagesDeleted { channel_type: key.kind, channel_id: &key.id });
+            self.links.push(key.bucket(), Kind::MessagesDeleted, body, Keep::UntilReceived, 0);
+        }
+        outcome
     }
 }
 
@@ -215,11 +229,11 @@ impl Node for LiveNode {
     }
 
     async fn delete_messages(&self, request: cluster::FindRequest) -> Result<u64, NodeError> {
-        repeated(|| self.data.delete_messages(request.clone())).await
+        self.announce_deletion(request.channel.as_ref(), repeated(|| self.data.delete_messages(request.clone())).await)
     }
 
     async fn clear_messages(&self, request: cluster::ClearRequest) -> Result<u64, NodeError> {
-        repeated(|| self.data.clear_messages(request.clone())).await
+        self.announce_deletion(request.channel.as_ref(), repeated(|| self.data.clear_messages(request.clone())).await)
     }
 
     async fn set_token(&self, request: worker::SetTokenRequest) -> Result<u32, NodeError> {
@@ -262,15 +276,15 @@ impl Node for LiveNode {
         self.links.push(bucket, Kind::EditNotice, Encoder::default().encode(edited), Keep::UntilReceived, 0);
     }
 
-    async fn events(&self, streams: Vec<cluster::EventsOf>) -> Result<Vec<cluster::Events>, NodeError> {
+    async fn events(&self, request: cluster::EventsRequest) -> Result<Vec<cluster::Events>, NodeError> {
         if self.data.features() < CONVERSATIONS {
-            return Ok(vec![cluster::Events::default(); streams.len()]);
+            return Ok(vec![cluster::Events::default(); request.of.len()]);
         }
-        Ok(self.data.events(streams).await?)
+        Ok(self.data.events_within(request).await?)
     }
 
-    async fn running_events(&self, streams: Vec<cluster::EventsOf>) -> Vec<cluster::Events> {
-        running(&self.owners, streams).await
+    async fn running_events(&self, request: cluster::EventsRequest) -> Vec<cluster::Events> {
+        running(&self.owners, request).await
     }
 
     async fn message_id(&self) -> Result<MessageId, NodeError> {

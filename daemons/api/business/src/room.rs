@@ -2,8 +2,11 @@
 //!
 //! An answer takes memory from the budget as its messages arrive, and returns it when its last byte is sent. When the budget is used up, an answer
 //! drops its last read, waits, and reads it again. One answer at a time may exceed the budget, so that answers never deadlock.
+//!
+//! A user has at most [`USER_LARGE_ANSWERS_MAX`] answers in the budget, so a user who reads slowly delays only their own further answers.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use axum::body::Bytes;
@@ -11,7 +14,7 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use crate::limits::{
     ANSWER_BYTES_HERE, ANSWER_FACTOR, ANSWER_KIB_FREE, ANSWERS_KIB_MAX, CLIENT_ANSWERS_KIB_MAX, CLIENT_READS_MAX, CLIENT_SYNC_BYTES_MAX,
-    READS_MAX, SYNC_BYTES_MAX,
+    READS_MAX, SYNC_BYTES_MAX, USER_LARGE_ANSWERS_MAX,
 };
 use crate::threads::leave;
 
@@ -27,6 +30,9 @@ struct Budget {
 static BUDGET: Budget = Budget::new(ANSWERS_KIB_MAX, READS_MAX);
 /// Budget of the port for clients. Clients that fetch their answers slowly delay only other clients.
 static CLIENTS: Budget = Budget::new(CLIENT_ANSWERS_KIB_MAX, CLIENT_READS_MAX);
+
+/// Permits of the users who have answers in the budget of clients, or wait for it.
+static USERS: parking_lot::Mutex<BTreeMap<Box<str>, Weak<Semaphore>>> = parking_lot::Mutex::new(BTreeMap::new());
 
 tokio::task_local! {
     /// Budget share of the request that this task answers.
@@ -45,6 +51,9 @@ struct Room {
     turn: Weak<Turn>,
     /// See [`bytes_max`].
     bytes_max: usize,
+    /// User on the port for clients. The answer needs one of this user's permits before it takes from the budget.
+    user: Option<Box<str>>,
+    user_permit: Option<OwnedSemaphorePermit>,
 }
 
 /// A permit that an answer gives back while it waits for memory, so that smaller answers can go on.
@@ -90,6 +99,8 @@ impl Budget {
             waiting: None,
             turn: Weak::new(),
             bytes_max: SYNC_BYTES_MAX,
+            user: None,
+            user_permit: None,
         };
         ROOM.scope(RefCell::new(room), work).await
     }
@@ -100,12 +111,27 @@ impl Room {
     fn take(&mut self, bytes: usize) -> Result<(), u32> {
         let kib = kib(bytes.saturating_mul(ANSWER_FACTOR));
         let missing = kib.saturating_sub(self.left);
+        if let Some(permits) = (missing > 0).then(|| self.missing_permit()).flatten() {
+            self.user_permit = Some(permits.try_acquire_owned().map_err(|_| missing)?);
+        }
         if missing > 0 && self.beyond.is_none() {
             let more = self.budget.kib.try_acquire_many(missing).map_err(|_| missing)?;
             self.add(more);
         }
         self.left = self.left.saturating_sub(kib);
         Ok(())
+    }
+
+    /// Returns the user's permits if the answer needs one and has none.
+    fn missing_permit(&self) -> Option<Arc<Semaphore>> {
+        let uid = self.user.as_ref().filter(|_| self.user_permit.is_none())?;
+        let mut users = USERS.lock();
+        Some(users.get(uid).and_then(Weak::upgrade).unwrap_or_else(|| {
+            users.retain(|_, permits| permits.strong_count() > 0);
+            let permits = Arc::new(Semaphore::new(USER_LARGE_ANSWERS_MAX));
+            users.insert(uid.clone(), Arc::downgrade(&permits));
+            permits
+        }))
     }
 
     fn add(&mut self, more: SemaphorePermit<'static>) {
@@ -150,13 +176,13 @@ pub fn bytes_max() -> usize {
     ROOM.try_with(|room| room.borrow().bytes_max).unwrap_or(SYNC_BYTES_MAX)
 }
 
-/// Marks this task's request as a request on the port for clients. Call it before the first read. The answer then has a lower size limit, and uses
+/// Marks this task's request as one of `uid` on the port for clients. Call it before the first read. The answer then has a lower size limit, and uses
 /// the budget of clients.
-pub fn for_client() {
+pub fn for_client(uid: &str) {
     // Outside of a request there is no answer.
     ROOM.try_with(|room| {
         let mut room = room.borrow_mut();
-        (room.budget, room.bytes_max) = (&CLIENTS, CLIENT_SYNC_BYTES_MAX);
+        (room.budget, room.bytes_max, room.user) = (&CLIENTS, CLIENT_SYNC_BYTES_MAX, Some(uid.into()));
     })
     .ok();
 }
@@ -195,8 +221,14 @@ where
         }
         let turn = ROOM.with(|room| room.borrow().turn.upgrade());
         let paused = turn.and_then(|turn| Some((turn.pause()?, turn)));
-        // The semaphores are never closed. Cancel-safe: the branch that is not chosen gives up its place in the queue.
+        // The semaphores are never closed.
+        if let Some(permits) = ROOM.with(|room| room.borrow().missing_permit()) {
+            let permit = permits.acquire_owned().await.ok();
+            ROOM.with(|room| room.borrow_mut().user_permit = permit);
+        }
+        // Cancel-safe: the branch that is not chosen gives up its place in the queue.
         tokio::select! {
+            biased;
             Ok(more) = budget.kib.acquire_many(missing.min(budget.kib_max)) => ROOM.with(|room| room.borrow_mut().add(more)),
             Ok(beyond) = budget.beyond.acquire() => ROOM.with(|room| room.borrow_mut().beyond = Some(beyond)),
             else => {}
@@ -214,12 +246,13 @@ pub fn sealed(mut answer: Vec<u8>) -> Bytes {
     }
     let Ok((taken, beyond)) = ROOM.try_with(|room| room.borrow_mut().keep(answer.len())) else { return answer.into() };
     answer.shrink_to_fit();
-    Bytes::from_owner(Sealed { answer, _room: (taken, beyond) })
+    Bytes::from_owner(Sealed { answer, _room: (taken, beyond), _user: ROOM.with(|room| room.borrow_mut().user_permit.take()) })
 }
 
 struct Sealed {
     answer: Vec<u8>,
     _room: (Option<SemaphorePermit<'static>>, Option<SemaphorePermit<'static>>),
+    _user: Option<OwnedSemaphorePermit>,
 }
 
 impl AsRef<[u8]> for Sealed {
@@ -316,7 +349,7 @@ mod tests {
         let free = || CLIENTS.kib.available_permits();
         let all = free();
         let answer = scope(async {
-            for_client();
+            for_client("ann");
             assert_eq!(bytes_max(), CLIENT_SYNC_BYTES_MAX);
             read(|| async { Ok::<_, Infallible>(()) }, |_: &()| 2 << 20).await.unwrap();
             sealed(vec![0; 2 << 20])

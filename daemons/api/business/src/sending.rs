@@ -13,6 +13,7 @@ use crate::channels::set_temporary;
 use crate::dto::{MessageSend, MessageSendBatch, SendHeader, Sent, SentBatch, SentMessage, Status};
 use crate::error::{ApiError, internal};
 use crate::events::append::register;
+use crate::events::idle;
 use crate::history::reference;
 use crate::limits::{COMMAND_RECEIVERS_BYTES, HINT_WITHIN, SENDBATCH_PARALLEL, SENDBATCH_TIME};
 use crate::node::{Node, NodeError};
@@ -33,6 +34,10 @@ pub(crate) const BUSY: &str = "系统繁忙，请稍后重试！";
 
 /// Bit of the setting byte: stream message.
 pub const SETTING_STREAM: u8 = 0x02;
+/// Flag of a message that is not stored.
+const NO_PERSIST: u8 = 1;
+/// Flag of a command message.
+pub const SYNC_ONCE: u8 = 4;
 
 const _: () = assert!(!SYSTEM_DEVICE_ID.is_empty(), "a ChannelSend with system_device stands for this device");
 
@@ -109,7 +114,8 @@ pub async fn send_numbered(node: &dyn Node, request: MessageSend, number: String
         Plan::Channel(message) => {
             let (message_id, reason) = hand_over(node, &message, &[]).await.map_err(|err| not_settled(&err))?;
             if message.setting & SETTING_STREAM != 0 && reason.is_none() {
-                let register = register(node, &message.channel, &message.from_uid, &message.client_msg_no, message_id);
+                let is_awaited = message.flags & (NO_PERSIST | SYNC_ONCE) == 0 && idle::has_content(&message.payload);
+                let register = register(node, &message.channel, &message.from_uid, &message.client_msg_no, message_id, is_awaited);
                 register.await.map_err(|err| not_settled(&err))?;
             }
             Ok(told(message.client_msg_no, message_id, reason))

@@ -1,12 +1,17 @@
 //! Users: tokens, devices, presence.
 
+use std::time::Duration;
+
+use tokio::time::sleep;
 use wk_proto::worker::v1 as pb;
 use wk_types::SYSTEM_UID;
 use wk_types::channel::has_special_chars;
 
+use crate::bars::check_uid;
 use crate::dto::{DeviceQuit, OnlineStatus, Status, UpdateToken};
 use crate::error::{ApiError, INTERNAL, internal};
 use crate::node::Node;
+use crate::text::unix_ms;
 
 /// `POST /user/token`: the worker that owns the uid stores the token and kicks older devices.
 ///
@@ -41,17 +46,27 @@ fn check_token(request: &UpdateToken) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// `POST /user/device_quit`.
+/// `POST /user/device_quit`. `signs_tokens`: backends sign tokens, which only this request can revoke.
 ///
 /// # Errors
-/// None. COMPAT: the original always answers 200. Failures are logged.
-pub async fn quit(node: &dyn Node, request: DeviceQuit) -> Result<Status, ApiError> {
+/// With `signs_tokens`, [`ApiError::Unavailable`] if the sign-out may not be stored. COMPAT: otherwise failures are only logged, as in the original.
+pub async fn quit(node: &dyn Node, request: DeviceQuit, signs_tokens: bool) -> Result<Status, ApiError> {
     // COMPAT: the original truncates the flag to a byte.
     let device_flag = if request.device_flag == -1 { -1 } else { i32::from(request.device_flag.to_le_bytes()[0]) };
-    if let Err(err) = node.quit(pb::QuitRequest { uid: request.uid, device_flag }).await {
-        internal(INTERNAL, &err);
+    let revokes = signs_tokens && check_uid(&request.uid).is_ok();
+    match node.quit(pb::QuitRequest { uid: request.uid, device_flag }).await.map_err(|err| internal(INTERNAL, &err)) {
+        Ok(()) if revokes => next_second().await,
+        Err(_) if revokes => {
+            return Err(ApiError::Unavailable("the sign-out may not be stored, so signed tokens may still be valid: send it again"));
+        }
+        _ => {}
     }
     Ok(Status::OK)
+}
+
+/// Waits until the next second begins. Most libraries write `iat` in whole seconds, so a token from the second of a sign-out counts as revoked.
+pub(crate) async fn next_second() {
+    sleep(Duration::from_millis(1_001 - unix_ms().unsigned_abs() % 1_000)).await;
 }
 
 /// `POST /user/onlinestatus`: one entry per live connection, users in the order they were asked for.

@@ -326,10 +326,10 @@ impl Node for World {
     async fn event(&self, _: Event<'_>) -> Result<Outcome, NodeError> {
         Err(NodeError::NoId)
     }
-    async fn events(&self, _: Vec<pb::EventsOf>) -> Result<Vec<pb::Events>, NodeError> {
+    async fn events(&self, _: pb::EventsRequest) -> Result<Vec<pb::Events>, NodeError> {
         Err(NodeError::NoId)
     }
-    async fn running_events(&self, _: Vec<pb::EventsOf>) -> Vec<pb::Events> {
+    async fn running_events(&self, _: pb::EventsRequest) -> Vec<pb::Events> {
         Vec::new()
     }
     async fn scan(&self, request: pb::ScanRequest) -> Result<pb::ScanReply, NodeError> {

@@ -78,7 +78,7 @@ pub(super) fn events(old: &answers::Message, channel: &pb::ChannelRef, revision:
     }
     let last_seq = keys.iter().map(|key| key.seq).max().unwrap_or(0);
     let of = pb::EventsOf { channel: Some(channel.clone()), client_msg_no: old.client_msg_no.clone() };
-    let events = pb::Events { revision: revision + 1, writer: WRITER, last_seq, keys, absorbed: Vec::new() };
+    let events = pb::Events { revision: revision + 1, writer: WRITER, last_seq, keys, absorbed: Vec::new(), omitted: false };
     Some(pb::EventsChange { of: Some(of), events: Some(events), pieces: Vec::new() })
 }
 

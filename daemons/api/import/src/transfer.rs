@@ -133,7 +133,12 @@ impl Run {
             if !is_over {
                 // Later events of the stream contain neither the sender nor the message id. They look both up in this row.
                 let from_uid = if message.from_uid.is_empty() { SYSTEM_UID } else { &message.from_uid };
-                let row = pb::StreamRow { channel: Some(channel.clone()), from_uid: from_uid.to_owned(), message_id: message.message_id };
+                let row = pb::StreamRow {
+                    channel: Some(channel.clone()),
+                    from_uid: from_uid.to_owned(),
+                    message_id: message.message_id,
+                    deleted: false,
+                };
                 commands.push(row.put(&message.client_msg_no));
             }
             match self.ours.write(&commands).await {

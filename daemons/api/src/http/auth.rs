@@ -33,6 +33,15 @@ pub struct Caller(pub Arc<str>);
 #[derive(Debug, Clone, Copy)]
 pub struct FromNode;
 
+/// Settings of [`require_token`].
+#[derive(Debug, Clone)]
+pub struct Guard {
+    /// `managerToken`.
+    pub token: Secret,
+    /// `allowedOrigins`.
+    pub allowed_origins: Arc<[String]>,
+}
+
 /// Whether the header `token` is the manager token. False if none is configured.
 pub(crate) fn shows_manager_token(headers: &HeaderMap, token: &Secret) -> bool {
     let given = headers.get("token").map(HeaderValue::as_bytes).unwrap_or_default();
@@ -41,19 +50,21 @@ pub(crate) fn shows_manager_token(headers: &HeaderMap, token: &Secret) -> bool {
 
 /// Answers 401 unless the header `token` is the configured token. Requests with [`FromNode`] pass. Without a configured token all requests pass,
 /// except for those from web pages of other machines.
-pub async fn require_token(State(token): State<Secret>, request: Request, next: Next) -> Response {
+pub async fn require_token(State(guard): State<Guard>, request: Request, next: Next) -> Response {
+    let token = &guard.token;
     let from_node = request.extensions().get::<FromNode>().is_some();
-    if token.is_empty() && !from_node && !is_probe(request.uri().path()) && is_foreign_page(&request) {
-        let msg = "a web page of another machine may not call this API without a token: set managerToken, and let a backend call it";
+    if token.is_empty() && !from_node && !is_probe(request.uri().path()) && is_foreign_page(&request, &guard.allowed_origins) {
+        let msg = "a web page of another machine may not call this API without a token: set managerToken and let a backend call it, \
+                   or list the origin of the page in allowedOrigins";
         return json(StatusCode::FORBIDDEN, &Problem::new(msg, 403));
     }
-    if token.is_empty() || from_node || is_probe(request.uri().path()) || shows_manager_token(request.headers(), &token) {
+    if token.is_empty() || from_node || is_probe(request.uri().path()) || shows_manager_token(request.headers(), token) {
         return next.run(request).await;
     }
     let mut refused =
         json(StatusCode::UNAUTHORIZED, &Problem::new("the header token has to be the managerToken of the configuration", 401));
     if is_docs(request.uri().path()) {
-        if shows_as_password(request.headers(), &token) {
+        if shows_as_password(request.headers(), token) {
             return next.run(request).await;
         }
         refused.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"password: managerToken\""));

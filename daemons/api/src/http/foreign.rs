@@ -12,28 +12,34 @@ use wk_business::client::Peer;
 /// Routes for clients, which may be web pages. Their answers contain no secrets.
 const FOR_CLIENTS: [&str; 2] = ["/route", "/route/batch"];
 
-/// Whether the request comes from a foreign page, and uses a route that such pages may not use.
-pub(crate) fn is_foreign_page(request: &Request) -> bool {
+/// Whether the request comes from a foreign page, and uses a route that such pages may not use. `allowed`: `allowedOrigins`.
+pub(crate) fn is_foreign_page(request: &Request, allowed: &[String]) -> bool {
     let peer = request.extensions().get::<ConnectInfo<Peer>>().map(|info| info.0.0.ip());
-    !FOR_CLIENTS.contains(&request.uri().path()) && speaks_for_others(peer, request.headers())
+    !FOR_CLIENTS.contains(&request.uri().path()) && has_foreign_origin(peer, request.headers(), allowed)
 }
 
-fn speaks_for_others(peer: Option<IpAddr>, headers: &HeaderMap) -> bool {
-    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-    let origin = text(header::ORIGIN);
-    let is_here = |address: &str| host(address).is_some_and(|host| names_this_machine(&host));
-    if text(header::HOST).is_none_or(is_here) {
-        return origin.is_some_and(|origin| !is_here(origin));
+fn has_foreign_origin(peer: Option<IpAddr>, headers: &HeaderMap, allowed: &[String]) -> bool {
+    let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or("null"));
+    let Some(origin) = text(header::ORIGIN) else { return false };
+    let page = authority(origin);
+    // An entry without a scheme allows both.
+    let without_scheme = origin.split_once("://").map_or(origin, |(_, rest)| rest);
+    let is_listed =
+        |entry: &String| ["*", origin, without_scheme].iter().any(|form| entry.trim_end_matches('/').eq_ignore_ascii_case(form));
+    if allowed.iter().any(is_listed) || page.as_ref().is_some_and(|(host, _)| names_this_machine(host)) {
+        return false;
     }
-    // Any host name may point to this machine (DNS rebinding). Backends behind a proxy also use other names, so only browsers are refused.
-    let is_browser = origin.is_some() || text(header::USER_AGENT).is_some_and(|agent| agent.starts_with("Mozilla/"));
-    is_browser && peer.is_some_and(|peer| peer.to_canonical().is_loopback())
+    // A page of the API itself, such as its description. A proxy may have removed the port from `Host`.
+    let is_own =
+        page.zip(text(header::HOST).and_then(authority)).is_some_and(|(page, api)| page.0 == api.0 && (api.1.is_none() || page.1 == api.1));
+    // On loopback, such a name has been pointed to this machine (DNS rebinding). From other addresses that cannot be told.
+    !is_own || peer.is_some_and(|peer| peer.to_canonical().is_loopback())
 }
 
-/// Returns the host of `http://host:port` or `host:port`. `None`: there is none, as in `null`, the origin of a file.
-fn host(address: &str) -> Option<String> {
+/// Returns the host and port of `http://host:port` or `host:port`. `None`: there is none, as in `null`, the origin of a file.
+fn authority(address: &str) -> Option<(String, Option<u16>)> {
     let uri: Uri = if address.contains("://") { address.parse().ok()? } else { format!("http://{address}").parse().ok()? };
-    uri.host().filter(|host| *host != "null").map(str::to_ascii_lowercase)
+    uri.host().filter(|host| *host != "null").map(|host| (host.to_ascii_lowercase(), uri.port_u16()))
 }
 
 fn names_this_machine(host: &str) -> bool {
@@ -57,15 +63,21 @@ mod tests {
             ("127.0.0.1", "localhost:5001", "https://evil.example", BROWSER, true),
             ("127.0.0.1", "localhost:5001", "null", BROWSER, true),
             ("127.0.0.1", "evil.example:5001", "http://evil.example:5001", BROWSER, true),
-            ("127.0.0.1", "evil.example:5001", "", BROWSER, true),
+            // Some HTTP libraries of backends claim to be a browser.
+            ("127.0.0.1", "im-server:5001", "", BROWSER, false),
             // A container whose port is published on this machine.
             ("172.17.0.1", "127.0.0.1:5001", "https://evil.example", BROWSER, true),
+            ("172.17.0.1", "lo.evil.example:5001", "https://evil.example", BROWSER, true),
+            ("172.17.0.1", "evil.example:5001", "http://evil.example", BROWSER, true),
             // A port that is open to other machines on purpose.
+            ("10.0.0.7", "im.office:5001", "http://im.office:5001", BROWSER, false),
             ("10.0.0.7", "im.office:5001", "http://app.office", BROWSER, false),
+            ("10.0.0.7", "im.office:5001", "https://app.office", BROWSER, true),
+            ("127.0.0.1", "localhost:5001", "https://shop.office:8443", BROWSER, false),
         ] {
             let headers = [(header::HOST, host), (header::ORIGIN, origin), (header::USER_AGENT, agent)];
             let headers = headers.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name, value.parse().unwrap()));
-            let told = speaks_for_others(peer.parse().ok(), &headers.collect());
+            let told = has_foreign_origin(peer.parse().ok(), &headers.collect(), &["HTTP://app.office/".into(), "shop.office:8443".into()]);
             assert_eq!(told, is_foreign, "{peer} {host} {origin} {agent}");
         }
     }

@@ -31,6 +31,7 @@ use axum::{Router, middleware};
 use serde::Serialize;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
+use wk_backends::datasource::pull::ReaderPulls;
 use wk_backends::endpoints::EndpointService;
 use wk_business::config::Config;
 use wk_business::conversations::Turns;
@@ -83,6 +84,8 @@ pub struct Shared {
     pub bounds: before::Bounds,
     /// Threads for requests that may take long.
     pub threads: Threads,
+    /// Reads members from the backend before users read a channel. `None`: `datasource.pull` is not set.
+    pub pulls: Option<Arc<ReaderPulls>>,
     /// Permits for reads of conversations.
     pub turns: Turns,
     /// Plugins of this node.
@@ -312,13 +315,14 @@ pub fn manager(api: Api, runtime: &Path) -> Router {
 ///
 /// From outside to inside: count and time → CORS (answers `OPTIONS`) → token → rights → ledger → admission and limits → deadline → route.
 fn before(router: Router, api: &Api) -> Router {
+    let guard = auth::Guard { token: api.config.manager_token.clone(), allowed_origins: api.config.allowed_origins.clone().into() };
     router
         .layer(axum::extract::DefaultBodyLimit::max(limits::BODY_BYTES_MAX))
         .layer(middleware::from_fn_with_state(api.clone(), before::admit))
         .layer(middleware::from_fn_with_state(api.clone(), noted::note))
         .layer(middleware::from_fn(auth::require_right))
         .layer(middleware::from_fn_with_state(api.clone(), auth::know_caller))
-        .layer(middleware::from_fn_with_state(api.config.manager_token.clone(), auth::require_token))
+        .layer(middleware::from_fn_with_state(guard, auth::require_token))
         .layer(middleware::from_fn(before::cors))
         .layer(middleware::from_fn_with_state(Arc::new(api.metrics.clone()), before::measure))
 }

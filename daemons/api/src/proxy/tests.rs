@@ -130,8 +130,17 @@ impl Copy {
         let runtime_dir = Arc::new(folder.path().to_owned());
         let token = Secret::default();
         let me = "api@0".parse().unwrap();
-        let away = Away { proxy: proxy.clone(), token, runtime_dir, table, me, metrics: metrics.clone(), registry };
-        let (serving, _) = listen::serve(&listener, None, router(port, away), metrics.connections, port.timeouts(), stop.clone()).unwrap();
+        let guard = crate::http::auth::Guard { token, allowed_origins: [].into() };
+        let away = Away { proxy: proxy.clone(), guard, runtime_dir, table, me, metrics: metrics.clone(), registry };
+        let (serving, _) = listen::serve(
+            &listener,
+            None,
+            router(port, away),
+            metrics.connections,
+            port.timeouts(&wk_config::Config::default()),
+            stop.clone(),
+        )
+        .unwrap();
         tokio::spawn(serving);
         let http = Client::builder().timeout(PATIENCE).build().unwrap();
         Self { tables, proxy, follower, address: listener.local_addr().unwrap(), http, folder, _stop: stop.drop_guard() }

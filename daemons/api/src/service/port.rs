@@ -37,14 +37,14 @@ pub(super) struct Port {
 impl Port {
     /// Serves the port, with TLS if there are settings for it.
     pub(super) fn serve(
-        port: proxy::Port,
+        timeouts: listen::Timeouts,
         listener: &TcpListener,
         secure: Option<&Arc<ServerConfig>>,
         router: Router,
         connections: IntGauge,
     ) -> std::io::Result<Self> {
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
-        let (serving, ending) = listen::serve(listener, secure.cloned(), router, connections, port.timeouts(), stop.clone())?;
+        let (serving, ending) = listen::serve(listener, secure.cloned(), router, connections, timeouts, stop.clone())?;
         tasks.spawn(async move {
             if let Err(err) = serving.await {
                 tracing::error!(%err, "http server ended");

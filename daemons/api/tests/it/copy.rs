@@ -37,11 +37,21 @@ impl Copy {
         let token = Secret::default();
         let runtime_dir = Arc::default();
         let me = "api@0".parse().unwrap();
-        let away = Away { proxy, token, runtime_dir, table, me, metrics, registry };
+        let away = Away {
+            proxy,
+            guard: wk_api::http::auth::Guard { token, allowed_origins: [].into() },
+            runtime_dir,
+            table,
+            me,
+            metrics,
+            registry,
+        };
         let port = |port| {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let (router, connections) = (router(port, away.clone()), away.metrics.connections.clone());
-            let (serving, _) = listen::serve(&listener, None, router, connections, port.timeouts(), CancellationToken::new()).unwrap();
+            let (serving, _) =
+                listen::serve(&listener, None, router, connections, port.timeouts(&wk_config::Config::default()), CancellationToken::new())
+                    .unwrap();
             tokio::spawn(serving);
             Api::new(format!("http://{}", listener.local_addr().unwrap())).unwrap()
         };

@@ -98,6 +98,22 @@ test('a message says who has it and who has read it, and can be deleted', async 
   await readableEverywhere(t, node, '/web/messages?from=ann');
 });
 
+test('an edit has a mark, and an operator can recall the message', async (t) => {
+  const id = await send('ann', 'rude');
+  const payload = btoa(JSON.stringify({ type: 1, content: 'harmless' }));
+  await node.call('/message/update', { channel_id: 'team', channel_type: 2, message_id: id, expected_version: '0', payload });
+  const page = await visit(t, node, `/web/messages/${id}?channel=team&type=2`);
+  await page.getByText('edited by the backend').waitFor();
+  await page.getByRole('link', { name: 'Recall…' }).click();
+  await page.getByRole('button', { name: 'Recall message' }).click();
+  await page.getByText('recalled by moderator').waitFor();
+  const { messages } = await node.call('/messages', { channel_id: 'team', channel_type: 2, client_msg_nos: ['rude'] });
+  assert.equal(JSON.parse(atob(messages[0].payload)).revoker, 'moderator');
+  await page.goto(`http://${node.manager}/web/channels/2/team`);
+  await page.locator('.said .tag', { hasText: 'recalled by moderator' }).waitFor();
+  await readable(page, 'a recalled message');
+});
+
 test('a search heeds each of its fields, alone too', async (t) => {
   await send('ann', 'four');
   await node.message('ann', 'ben', 1, 'hello');

@@ -6,7 +6,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use wk_link::body;
 use wk_link::codec::{Body, DecodeError, Reader, put_text};
-use wk_proto::cluster::v1::{Code, ImportReply};
+use wk_proto::cluster::v1::{Code, ImportReply, MessageChange};
 
 use super::rows::{ChanRow, seq_u32};
 use crate::error::Refusal;
@@ -22,6 +22,8 @@ pub const RETENTION_VERSION: u8 = 3;
 pub const IMPORT_VERSION: u8 = 4;
 /// Version of edits. Used only after the cluster has enabled the feature.
 pub const EDIT_VERSION: u8 = 5;
+/// Version of edits and deletions that write a journal row. Used only after the cluster has enabled the feature.
+pub const CHANGE_VERSION: u8 = 6;
 /// Size of the header before the body. Unit: bytes.
 pub const HEAD_BYTES: usize = 10;
 
@@ -33,6 +35,7 @@ const KIND_FORGET: u8 = 5;
 const KIND_IMPORT: u8 = 6;
 const KIND_EDIT: u8 = 7;
 const KIND_LOSS: u8 = 8;
+const KIND_STREAM_END: u8 = 9;
 
 /// A decoded command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,14 +57,16 @@ pub enum Command<'a> {
     },
     /// Removes the oldest messages of channels.
     Trim(Vec<Trim<'a>>),
-    /// Removes single messages of a channel.
-    Delete(Delete<'a>),
+    /// Removes single messages of a channel. With the second field, the journal records it.
+    Delete(Delete<'a>, Option<Remains<'a>>),
     /// Removes a channel with all its messages.
     Forget(Forget<'a>),
     /// Adds messages from another server, claims a channel for them, or releases it.
     Import(Import<'a>),
     /// Replaces the payload of a message.
     Edit(Edit<'a>),
+    /// Records the end of a stream in the journal, if that has not changed the message.
+    StreamEnd(StreamEnd<'a>),
     /// Records that a majority of the nodes has lost messages, see [`super::gap::Restores::lose`].
     Loss {
         /// Time at which a node noticed it. Unit: ms since 1970.
@@ -83,6 +88,8 @@ pub struct Edit<'a> {
     pub expected: u32,
     /// Hash of the request. It identifies a retry of the same edit.
     pub request: u64,
+    /// Who edits. Unspecified: the command has [`EDIT_VERSION`], and writes no journal row.
+    pub change: MessageChange,
     /// New row of the message. It ends with the hash of the payload that was sent, and the state machine appends the version. The caller ensures that
     /// only the payload differs from the stored row.
     pub row: &'a [u8],
@@ -151,6 +158,31 @@ pub struct Delete<'a> {
 
 body!(Delete<'a>: kind, id, messages);
 
+/// Data for the journal row of a [`Delete`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Remains<'a> {
+    /// Clock of the leader. Unit: ms since 1970.
+    pub now_ms: i64,
+    /// The messages without their payloads, as frames of `wk_link::record::Stored`.
+    pub records: &'a [u8],
+}
+
+body!(Remains<'a>: now_ms, ..records);
+
+/// End of a stream whose message keeps its payload.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StreamEnd<'a> {
+    /// Clock of the leader. Unit: ms since 1970.
+    pub now_ms: i64,
+    /// Channel type.
+    pub kind: u8,
+    /// Internal channel id.
+    pub id: &'a str,
+    pub seq: u64,
+}
+
+body!(StreamEnd<'a>: now_ms, kind, id, seq);
+
 /// Change of a cursor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CursorChange<'a> {
@@ -197,6 +229,18 @@ pub fn encode_delete(delete: &Delete<'_>) -> Bytes {
     encode(RETENTION_VERSION, KIND_DELETE, delete)
 }
 
+/// Like [`encode_delete`], for a deletion that the journal records.
+pub fn encode_recorded_delete(delete: &Delete<'_>, remains: &Remains<'_>) -> Bytes {
+    let mut out = BytesMut::from(encode(CHANGE_VERSION, KIND_DELETE, delete));
+    remains.encode(&mut out);
+    out.freeze()
+}
+
+/// Encodes a command that records the end of a stream.
+pub fn encode_stream_end(end: &StreamEnd<'_>) -> Bytes {
+    encode(CHANGE_VERSION, KIND_STREAM_END, end)
+}
+
 /// Encodes a command that removes a channel.
 pub fn encode_forget(forget: &Forget<'_>) -> Bytes {
     encode(RETENTION_VERSION, KIND_FORGET, forget)
@@ -209,13 +253,17 @@ pub fn encode_import(import: &Import<'_>) -> Bytes {
 
 /// Encodes a command that edits a message.
 pub fn encode_edit(edit: &Edit<'_>) -> Bytes {
-    let mut out = BytesMut::with_capacity(HEAD_BYTES + 23 + edit.id.len() + edit.row.len());
-    head(&mut out, EDIT_VERSION, KIND_EDIT, edit.now_ms);
+    let mut out = BytesMut::with_capacity(HEAD_BYTES + 24 + edit.id.len() + edit.row.len());
+    let is_recorded = edit.change != MessageChange::Unspecified;
+    head(&mut out, if is_recorded { CHANGE_VERSION } else { EDIT_VERSION }, KIND_EDIT, edit.now_ms);
     out.put_u8(edit.kind);
     put_text(&mut out, edit.id);
     out.put_u64_le(edit.seq);
     out.put_u32_le(edit.expected);
     out.put_u64_le(edit.request);
+    if is_recorded {
+        edit.change.encode(&mut out);
+    }
     out.put_slice(edit.row);
     out.freeze()
 }
@@ -245,7 +293,7 @@ fn head(out: &mut BytesMut, version: u8, kind: u8, now_ms: i64) {
 pub fn decode(command: &[u8]) -> Result<Command<'_>, Misread> {
     let mut r = Reader::new(command);
     match r.u8("version") {
-        Ok(version @ VERSION..=EDIT_VERSION) => decode_body(&mut r, version).map_err(|_| Misread::Broken),
+        Ok(version @ VERSION..=CHANGE_VERSION) => decode_body(&mut r, version).map_err(|_| Misread::Broken),
         Ok(version) => Err(Misread::Version(version)),
         Err(_) => Err(Misread::Broken),
     }
@@ -258,7 +306,9 @@ fn decode_body<'a>(r: &mut Reader<'a>, version: u8) -> Result<Command<'a>, Decod
         KIND_APPEND => Ok(Command::Append { now_ms, senders: version >= SENDERS_VERSION, frames: r.rest() }),
         KIND_CURSORS => Ok(Command::SaveCursors { changes: Body::read(r, "cursors")?, notes: version >= RETENTION_VERSION }),
         KIND_TRIM if version >= RETENTION_VERSION => Body::read(r, "trims").map(Command::Trim),
-        KIND_DELETE if version >= RETENTION_VERSION => Body::read(r, "delete").map(Command::Delete),
+        KIND_DELETE if version >= RETENTION_VERSION => {
+            Ok(Command::Delete(Body::read(r, "delete")?, (version >= CHANGE_VERSION).then(|| Body::read(r, "remains")).transpose()?))
+        }
         KIND_FORGET if version >= RETENTION_VERSION => Body::read(r, "forget").map(Command::Forget),
         KIND_IMPORT if version >= IMPORT_VERSION => Body::read(r, "import").map(Command::Import),
         KIND_EDIT if version >= EDIT_VERSION => Ok(Command::Edit(Edit {
@@ -268,9 +318,11 @@ fn decode_body<'a>(r: &mut Reader<'a>, version: u8) -> Result<Command<'a>, Decod
             seq: r.u64("sequence")?,
             expected: r.u32("expected version")?,
             request: r.u64("request")?,
+            change: if version >= CHANGE_VERSION { Body::read(r, "change")? } else { MessageChange::Unspecified },
             row: r.rest(),
         })),
         KIND_LOSS if version >= EDIT_VERSION => Ok(Command::Loss { at_ms: now_ms }),
+        KIND_STREAM_END if version >= CHANGE_VERSION => Body::read(r, "stream end").map(Command::StreamEnd),
         _ => Err(DecodeError::Range("kind")),
     }
 }
@@ -433,7 +485,7 @@ mod tests {
         let trim = encode_trims(&trims);
         let single = encode_delete(&delete);
         let whole = encode_forget(&forget);
-        assert_eq!((decode(&trim), decode(&single)), (Ok(Command::Trim(trims)), Ok(Command::Delete(delete))));
+        assert_eq!((decode(&trim), decode(&single)), (Ok(Command::Trim(trims)), Ok(Command::Delete(delete, None))));
         assert_eq!(decode(&whole), Ok(Command::Forget(forget)));
         for command in [trim, single, whole] {
             let mut older = command.to_vec();
@@ -461,7 +513,7 @@ mod tests {
 
     #[test]
     fn edits_round_trip_and_are_unknown_to_older_versions() {
-        let edit = Edit { now_ms: 5, kind: 2, id: "g", seq: 7, expected: 1, request: 9, row: b"abc" };
+        let edit = Edit { now_ms: 5, kind: 2, id: "g", seq: 7, expected: 1, request: 9, change: MessageChange::Unspecified, row: b"abc" };
         let command = encode_edit(&edit);
         assert_eq!(decode(&command), Ok(Command::Edit(edit)));
         let mut older = command.to_vec();
@@ -500,5 +552,19 @@ mod tests {
             assert_eq!(ChannelResult::read(&mut r), Ok(result));
         }
         assert!(r.is_empty());
+    }
+
+    #[test]
+    fn recorded_changes_round_trip_and_stop_older_programs() {
+        let edit = Edit { now_ms: 5, kind: 2, id: "g", seq: 7, expected: 1, request: 9, change: MessageChange::UserEdit, row: b"abc" };
+        let (delete, remains) = (Delete { kind: 2, id: "g", messages: vec![(7, 70)] }, Remains { now_ms: 5, records: b"abc" });
+        let end = StreamEnd { now_ms: 5, kind: 2, id: "g", seq: 7 };
+        for (encoded, command) in [
+            (encode_edit(&edit), Command::Edit(edit)),
+            (encode_recorded_delete(&delete, &remains), Command::Delete(delete, Some(remains))),
+            (encode_stream_end(&end), Command::StreamEnd(end)),
+        ] {
+            assert_eq!((encoded[0], decode(&encoded)), (CHANGE_VERSION, Ok(command)));
+        }
     }
 }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use super::changes::ChangeRow;
 use super::command::CursorChange;
 use wk_store::keys::{self, SysKind};
 use wk_store::{Cf, DataDb, Direction, GroupId, StoreError};
@@ -53,6 +54,9 @@ impl Cursors {
     /// Reads one stored journal row.
     fn look(&mut self, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
         let (_, index) = keys::jrnl_decode(key).ok_or(StoreError::Shape { what: "journal key" })?;
+        if ChangeRow::decode(value)?.is_some() {
+            self.changed(index);
+        }
         decode_journal(value)?.iter().for_each(|item| self.seen(item.bucket, index));
         Ok(())
     }
@@ -70,6 +74,11 @@ impl Cursors {
     pub fn seen(&mut self, bucket: u16, index: u64) {
         self.newest.insert(bucket, index);
         self.newest_any = self.newest_any.max(index);
+    }
+
+    /// Records that the journal has a row about a change at `index`. Only cursors of the whole group keep it, because dispatchers skip such rows.
+    pub fn changed(&mut self, index: u64) {
+        self.seen(WHOLE_GROUP, index);
     }
 
     /// Records that a row is being written at `index`. Like [`Cursors::seen`], but also creates the dispatch cursor of the bucket.

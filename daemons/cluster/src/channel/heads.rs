@@ -27,7 +27,7 @@ fn head_of(db: &DataDb, bucket: Bucket, row: &ChanRow, query: &pb::HeadOf) -> Re
 }
 
 /// Sequence number of the sender's newest message. 0: unknown.
-fn newest_own(db: &DataDb, bucket: Bucket, row: &ChanRow, sender: u64) -> Result<u32, StoreError> {
+pub(crate) fn newest_own(db: &DataDb, bucket: Bucket, row: &ChanRow, sender: u64) -> Result<u32, StoreError> {
     let Some(senders) = &row.senders else { return Ok(0) };
     match senders.of(sender) {
         Some(seq) => Ok(seq),

@@ -99,55 +99,18 @@ impl ChannelMachine {
         self.batch.clear();
         self.overlay.clear();
         let mut answers = Vec::with_capacity(entries.len());
-        let mut newest = None;
+        let newest_before = state.cursors.newest();
         for entry in entries {
-            match command::decode(&entry.command) {
-                Ok(Command::Append { now_ms, senders, frames }) => {
-                    let (answer, journal) =
-                        self.append(&mut state, entry, now_ms, senders, frames).map_err(failed("read rows while applying an append"))?;
-                    answers.push(answer);
-                    newest = if journal { Some(entry.index) } else { newest };
-                }
-                Ok(Command::SaveCursors { changes, notes }) => {
-                    answers.push(self.save_cursors(&mut state, entry.index, &changes));
-                    let newest = if notes { state.cursors.take_newest(entry.index) } else { None };
-                    if let Some(row) = newest {
-                        self.batch.put(Cf::Sys, keys::sys(SysKind::Newest, self.place.group), row.encode());
-                    }
-                }
-                Ok(Command::Trim(trims)) => {
-                    answers.push(self.remover().trim(&trims).map_err(failed("read rows while trimming channels"))?);
-                }
-                Ok(Command::Forget(forget)) => {
-                    let before = state.retired;
-                    let removed =
-                        self.remover().forget(&forget, &mut state.retired).map_err(failed("read rows while removing a channel"))?;
-                    answers.push(removed);
-                    if state.retired > before {
-                        self.batch.put(Cf::Sys, keys::sys(SysKind::Retired, self.place.group), encode_number(state.retired));
-                    }
-                }
-                Ok(Command::Delete(delete)) => {
-                    answers.push(self.remover().delete(&delete).map_err(failed("read rows while deleting messages"))?);
-                }
-                Ok(Command::Import(import)) => {
-                    let imported = self.store(&mut state, entry, 0, true).import(&import);
-                    answers.push(imported.map_err(failed("read rows while importing messages"))?);
-                }
-                Ok(Command::Edit(edit)) => {
-                    let edited = self.store(&mut state, entry, edit.now_ms, true).edit(&edit);
-                    answers.push(edited.map_err(failed("read rows while editing a message"))?);
-                }
-                Ok(Command::Loss { at_ms }) => {
-                    if state.restores.lose(at_ms) {
-                        self.batch.put(Cf::Sys, keys::sys(SysKind::Restored, self.place.group), state.restores.encode());
-                    }
-                    answers.push(Bytes::new());
-                }
-                Err(Misread::Broken) => answers.push(refuse(Refusal::rejected("command is broken"))),
+            answers.push(match command::decode(&entry.command) {
+                Ok(command) => self.execute(&mut state, entry, command)?,
+                Err(Misread::Broken) => refuse(Refusal::rejected("command is broken")),
                 Err(Misread::Version(_)) => {
                     return Err(MachineError { what: "command of a newer version: this node must be upgraded", source: None });
                 }
+            });
+            if let Some(row) = self.overlay.change.take() {
+                self.batch.put(Cf::Jrnl, keys::jrnl(self.place.group, entry.index), row);
+                state.cursors.changed(entry.index);
             }
         }
         self.finish(&mut state, context);
@@ -157,16 +120,62 @@ impl ChannelMachine {
         for trimmed in self.trimmed.drain(..) {
             self.db.trimmed(trimmed.bucket, trimmed.channel, trimmed.first);
         }
+        let newest = state.cursors.newest();
         self.state = Some(state);
         self.cache.trim();
-        if let Some(index) = newest {
-            self.journal.send_replace(index);
+        if newest > newest_before {
+            self.journal.send_replace(newest);
         }
         Ok(answers)
     }
 
+    /// Adds the effects of one command to the batch, and returns its answer.
+    fn execute(&mut self, state: &mut State, entry: &Entry, command: Command<'_>) -> Result<Bytes, MachineError> {
+        let failed = |what| move |error: StoreError| MachineError::new(what, error);
+        let group = self.place.group;
+        match command {
+            Command::Append { now_ms, senders, frames } => {
+                self.append(state, entry, now_ms, senders, frames).map_err(failed("read rows while applying an append"))
+            }
+            Command::SaveCursors { changes, notes } => {
+                let answer = self.save_cursors(state, entry.index, &changes);
+                if let Some(row) = notes.then(|| state.cursors.take_newest(entry.index)).flatten() {
+                    self.batch.put(Cf::Sys, keys::sys(SysKind::Newest, group), row.encode());
+                }
+                Ok(answer)
+            }
+            Command::Trim(trims) => self.remover().trim(&trims).map_err(failed("read rows while trimming channels")),
+            Command::Forget(forget) => {
+                let before = state.retired;
+                let removed = self.remover().forget(&forget, &mut state.retired).map_err(failed("read rows while removing a channel"))?;
+                if state.retired > before {
+                    self.batch.put(Cf::Sys, keys::sys(SysKind::Retired, group), encode_number(state.retired));
+                }
+                Ok(removed)
+            }
+            Command::Delete(delete, remains) => {
+                self.remover().delete(&delete, remains.as_ref()).map_err(failed("read rows while deleting messages"))
+            }
+            Command::Import(import) => {
+                self.store(state, entry, 0, true).import(&import).map_err(failed("read rows while importing messages"))
+            }
+            Command::Edit(edit) => {
+                self.store(state, entry, edit.now_ms, true).edit(&edit).map_err(failed("read rows while editing a message"))
+            }
+            Command::StreamEnd(end) => {
+                self.store(state, entry, end.now_ms, true).end_stream(&end).map_err(failed("read rows while ending a stream"))
+            }
+            Command::Loss { at_ms } => {
+                if state.restores.lose(at_ms) {
+                    self.batch.put(Cf::Sys, keys::sys(SysKind::Restored, group), state.restores.encode());
+                }
+                Ok(Bytes::new())
+            }
+        }
+    }
+
     /// Stores the frames of one entry and its journal row.
-    fn append(&mut self, state: &mut State, entry: &Entry, now_ms: i64, senders: bool, frames: &[u8]) -> Result<(Bytes, bool), StoreError> {
+    fn append(&mut self, state: &mut State, entry: &Entry, now_ms: i64, senders: bool, frames: &[u8]) -> Result<Bytes, StoreError> {
         let mut store = self.store(state, entry, now_ms, senders);
         let (accepted, whole) = store.read(frames);
         store.look_up(&accepted)?;
@@ -187,7 +196,7 @@ impl ChannelMachine {
         if !journal.is_empty() {
             self.batch.put(Cf::Jrnl, keys::jrnl(self.place.group, entry.index), encode_journal(&journal));
         }
-        Ok((answer.freeze(), !journal.is_empty()))
+        Ok(answer.freeze())
     }
 
     fn store<'a>(&'a mut self, state: &'a mut State, entry: &'a Entry, now_ms: i64, senders: bool) -> Store<'a> {

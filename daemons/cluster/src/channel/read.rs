@@ -7,6 +7,7 @@ use wk_store::keys::{self, ClientNo, SysKind, hash_payload};
 use wk_store::{Cf, ChannelNumber, DataDb, Direction, GroupId, StoreError};
 use wk_types::Bucket;
 
+use super::changes::ChangeRow;
 use super::gap::Restores;
 use super::gone::deleted;
 use super::rows::{ChanRow, CursorsRow, JournalItem, decode_journal, decode_place, decode_seq, len_u32};
@@ -190,6 +191,15 @@ pub struct JournalQuery {
     pub buckets: Vec<(u16, u64)>,
     /// Whether to leave out the messages.
     pub bare: bool,
+    /// Whether to include changes of messages.
+    pub changes: bool,
+}
+
+/// Part of a journal row that becomes one entry of an answer.
+enum Item {
+    Messages(JournalItem),
+    /// An encoded [`ChangeRow`].
+    Change(Bytes),
 }
 
 /// Journal entries of a group, and the log index up to which the answer is complete. `applied`: applied index of the group, read before the call. If
@@ -199,7 +209,7 @@ pub fn journal(db: &DataDb, query: &JournalQuery, applied: u64) -> Result<(Vec<p
         return Err(Refusal::rejected("limit is out of range"));
     }
     let (from, to) = (keys::jrnl(query.group, query.after.saturating_add(1)), keys::jrnl(query.group, u64::MAX));
-    let mut items: Vec<(u64, JournalItem)> = Vec::new();
+    let mut items: Vec<(u64, Item)> = Vec::new();
     let mut looked_at = query.after;
     let mut left = query.limit;
     let mut fault = Ok(());
@@ -215,7 +225,10 @@ pub fn journal(db: &DataDb, query: &JournalQuery, applied: u64) -> Result<(Vec<p
                     |bucket| query.buckets.binary_search_by_key(&bucket, |(bucket, _)| *bucket).ok().and_then(|at| query.buckets.get(at));
                 let wanted = |item: &JournalItem| query.buckets.is_empty() || after(item.bucket).is_some_and(|(_, after)| index > *after);
                 let before = items.len();
-                items.extend(row.into_iter().filter(wanted).map(|item| (index, item)));
+                if query.changes && row.is_empty() {
+                    items.push((index, Item::Change(Bytes::copy_from_slice(value))));
+                }
+                items.extend(row.into_iter().filter(wanted).map(|item| (index, Item::Messages(item))));
                 looked_at = index;
                 left -= u32::from(items.len() > before);
                 true
@@ -228,11 +241,7 @@ pub fn journal(db: &DataDb, query: &JournalQuery, applied: u64) -> Result<(Vec<p
     })?;
     fault?;
     let upto = if ended { looked_at.max(applied) } else { looked_at };
-    let (mut entries, upto) = if query.bare {
-        (items.into_iter().map(|(index, item)| bare(db, index, item)).collect::<Result<Vec<_>, _>>()?, upto)
-    } else {
-        fill(db, items, upto)?
-    };
+    let (mut entries, upto) = fill(db, items, query.bare, upto)?;
     let restored = Restores::read(db, query.group)?.applied();
     entries.iter_mut().for_each(|entry| entry.delivered = entry.index <= restored);
     Ok((entries, upto))
@@ -253,32 +262,55 @@ fn bare(db: &DataDb, index: u64, item: JournalItem) -> Result<pb::JournalEntry, 
     Ok(pb::JournalEntry { index, channel: Some(channel), count: item.count, timestamp, ..pb::JournalEntry::default() })
 }
 
-/// Adds the messages. If the answer gets too large, it ends before the entry that does not fit.
-fn fill(db: &DataDb, items: Vec<(u64, JournalItem)>, upto: u64) -> Result<(Vec<pb::JournalEntry>, u64), Refusal> {
+/// Converts the items. If the answer gets too large, it ends before the entry that does not fit.
+fn fill(db: &DataDb, items: Vec<(u64, Item)>, is_bare: bool, upto: u64) -> Result<(Vec<pb::JournalEntry>, u64), Refusal> {
     let mut entries: Vec<pb::JournalEntry> = Vec::with_capacity(items.len());
     let mut bytes = 0;
     for (index, item) in items {
-        let bucket = Bucket::from_index(item.bucket).ok_or(StoreError::Shape { what: "journal row" })?;
-        let last = item.first_seq + u64::from(item.count).saturating_sub(1);
-        let span = Span { bucket, number: item.number, first: item.first_seq, last };
-        let (count, records) = oldest(db, &span, usize::MAX, usize::MAX)?;
-        bytes += records.len();
+        let entry = match item {
+            Item::Messages(item) if is_bare => bare(db, index, item)?,
+            Item::Messages(item) => with_messages(db, index, item)?,
+            Item::Change(row) => change(db, index, &row, is_bare)?,
+        };
+        bytes += entry.records.len();
         let first_index = entries.first().map_or(index, |entry| entry.index);
         if bytes > ANSWER_BYTES_MAX && first_index != index {
             // Entries with the same index stay together, because `upto` cannot point between them.
             entries.retain(|entry| entry.index != index);
             return Ok((entries, index - 1));
         }
-        if count == 0 {
-            continue;
+        if entry.count > 0 {
+            entries.push(entry);
         }
-        let (senders, named) = if len_u32(count) == item.count { (item.senders, item.named) } else { of_left(&item, &records)? };
-        let channel = pb::ChannelRef { id: item.id.into(), r#type: u32::from(item.kind) };
-        let named = named.into_iter().map(Into::into).collect();
-        let count = len_u32(count);
-        entries.push(pb::JournalEntry { index, channel: Some(channel), count, records, senders, named, ..pb::JournalEntry::default() });
     }
     Ok((entries, upto))
+}
+
+/// Journal entry with those of its messages that still exist.
+fn with_messages(db: &DataDb, index: u64, item: JournalItem) -> Result<pb::JournalEntry, StoreError> {
+    let bucket = Bucket::from_index(item.bucket).ok_or(StoreError::Shape { what: "journal row" })?;
+    let last = item.first_seq + u64::from(item.count).saturating_sub(1);
+    let (count, records) = oldest(db, &Span { bucket, number: item.number, first: item.first_seq, last }, usize::MAX, usize::MAX)?;
+    let (senders, named) = if len_u32(count) == item.count { (item.senders, item.named) } else { of_left(&item, &records)? };
+    let channel = Some(pb::ChannelRef { id: item.id.into(), r#type: u32::from(item.kind) });
+    let named = named.into_iter().map(Into::into).collect();
+    Ok(pb::JournalEntry { index, channel, count: len_u32(count), records, senders, named, ..pb::JournalEntry::default() })
+}
+
+/// Journal entry about a change. An edited message is read now, so the entry is empty if the message was deleted since.
+fn change(db: &DataDb, index: u64, value: &[u8], is_bare: bool) -> Result<pb::JournalEntry, Refusal> {
+    let row = ChangeRow::decode(value)?.ok_or(StoreError::Shape { what: "journal row" })?;
+    let (count, records) = if row.change == pb::MessageChange::Delete {
+        let deleted = Stored::read_all(row.deleted).map_err(|_| StoreError::Shape { what: "journal row of a change" })?;
+        (deleted.len(), Bytes::copy_from_slice(if is_bare { &[] } else { row.deleted }))
+    } else if is_bare {
+        (1, Bytes::new())
+    } else {
+        newest(db, &Span { bucket: check_channel(row.id)?, number: row.number, first: row.seq, last: row.seq }, 1)?
+    };
+    let channel = Some(pb::ChannelRef { id: row.id.to_owned(), r#type: u32::from(row.kind) });
+    let (count, timestamp, change) = (len_u32(count), row.time_s, row.change.into());
+    Ok(pb::JournalEntry { index, channel, count, records, timestamp, change, ..pb::JournalEntry::default() })
 }
 
 /// Returns `item.senders` and `item.named` without the elements of messages that were removed.

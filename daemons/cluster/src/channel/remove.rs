@@ -1,13 +1,18 @@
 //! Removes messages: the oldest ones of a channel, or single ones. Their sequence numbers are never used again.
 
+use std::collections::HashSet;
 use std::ops::Range;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
+use wk_link::codec::Reader;
+use wk_link::record::Stored;
+use wk_proto::cluster::v1::MessageChange;
 use wk_store::{Batch, Cf, ChannelNumber, DataDb, Direction, StoreError, keys};
 use wk_types::Bucket;
 
 use super::cache::ChanCache;
-use super::command::{Delete, Forget, Trim, answer_removed};
+use super::changes::ChangeRow;
+use super::command::{Delete, Forget, Remains, Trim, answer_removed};
 use super::gone;
 use super::rows::{ChanRow, Gone, seq_u32};
 use super::store::{Overlay, channel, check_channel, touch};
@@ -70,11 +75,11 @@ impl Remover<'_> {
     ///
     /// # Errors
     /// A read has failed, and the state machine cannot go on.
-    pub(super) fn delete(&mut self, delete: &Delete<'_>) -> Result<Bytes, StoreError> {
+    pub(super) fn delete(&mut self, delete: &Delete<'_>, remains: Option<&Remains<'_>>) -> Result<Bytes, StoreError> {
         let Some((bucket, key, mut row)) = self.known(delete.kind, delete.id)? else { return Ok(answer_removed(0)) };
         let number = ChannelNumber(row.number);
         let old = row;
-        let mut removed = 0;
+        let mut removed = HashSet::new();
         for (seq, message_id) in delete.messages.iter().filter(|(seq, _)| (row.first_seq..=row.last_seq).contains(seq)) {
             // Another request may have removed the message at the same time.
             if self.gone(bucket, &old, &(*seq..seq + 1))? > 0 {
@@ -84,12 +89,17 @@ impl Remover<'_> {
             self.batch.put(Cf::Idx, keys::idx_gone(bucket, number, *seq), Gone::Deleted(*message_id).encode());
             self.overlay.delete(row.number, *seq, *message_id);
             row.gone_seq = row.gone_seq.max(seq_u32(*seq));
-            removed += 1;
+            removed.insert(*seq);
         }
-        if removed > 0 {
+        if !removed.is_empty() {
             self.put(&key, row);
+            self.overlay.change = remains.map(|remains| {
+                let (change, time_s, deleted) =
+                    (MessageChange::Delete, remains.now_ms.div_euclid(1000), records_of(remains.records, &removed));
+                ChangeRow { change, time_s, kind: delete.kind, id: delete.id, number: row.number, seq: 0, deleted: &deleted }.encode()
+            });
         }
-        Ok(answer_removed(removed))
+        Ok(answer_removed(removed.len() as u64))
     }
 
     /// Removes a channel with all its messages, and returns how many. Raises `retired` to the last sequence number of this channel. New temporary
@@ -156,6 +166,17 @@ impl Remover<'_> {
         self.batch.put(Cf::Chan, key, row.encode());
         self.cache.put(key, row);
     }
+}
+
+/// Selects the frames with these sequence numbers.
+fn records_of(records: &[u8], seqs: &HashSet<u64>) -> BytesMut {
+    let (mut r, mut selected) = (Reader::new(records), BytesMut::new());
+    while let Ok((seq, row)) = Stored::read_row(&mut r) {
+        if seqs.contains(&seq) {
+            Stored::encode_from_row(&mut selected, seq, row);
+        }
+    }
+    selected
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Values of the rows of a channel group. Stored format: a version byte, then fixed little-endian fields.
 //!
-//! Golden vectors: `testdata/rows/v<N>` (channel and journal rows 1 to 3). A row of an unknown version is an error.
+//! Golden vectors: `testdata/rows/v<N>` (channel rows 1 to 3, journal rows 1 to 4). A row of an unknown version is an error.
 
 use std::ops::Range;
 
@@ -9,6 +9,7 @@ use wk_link::body;
 use wk_link::codec::{DecodeError, Reader, put_text};
 use wk_store::StoreError;
 
+use super::changes::ChangeRow;
 use super::senders::{SENDERS, Senders};
 
 /// Format of a row: version 1, then these fields in this order.
@@ -162,8 +163,11 @@ pub fn encode_journal(items: &[JournalItem]) -> BytesMut {
     out
 }
 
-/// Decodes a `jrnl` row.
+/// Decodes the new messages of a `jrnl` row. A [`ChangeRow`] has none.
 pub fn decode_journal(value: &[u8]) -> Result<Vec<JournalItem>, StoreError> {
+    if ChangeRow::decode(value)?.is_some() {
+        return Ok(Vec::new());
+    }
     let known = |version: &u8| [VERSION, JOURNAL_VERSION, NAMED_JOURNAL_VERSION].contains(version);
     let version = value.first().copied().filter(known).unwrap_or(JOURNAL_VERSION);
     decode_version(value, version, "journal row", |r| {
@@ -316,7 +320,8 @@ pub(crate) fn decode<'a, T>(
     decode_version(value, VERSION, what, fields)
 }
 
-fn decode_version<'a, T>(
+/// Decodes a value of the `expected` version, and checks that no bytes are left.
+pub(crate) fn decode_version<'a, T>(
     value: &'a [u8],
     expected: u8,
     what: &'static str,

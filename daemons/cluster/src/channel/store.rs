@@ -6,7 +6,7 @@ mod import;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
 use wk_link::codec::Reader;
 use wk_link::record::{ChannelBatch, Message, SENT_BYTES, decode_row, encode_row, sent_payload};
@@ -58,6 +58,8 @@ pub(super) struct Overlay {
     gone: BTreeMap<(u64, u64), Gone>,
     /// (channel number, client number) → stored sequence, or `None` if there is none. Read in advance by [`Store::look_up`].
     stored: HashMap<(u64, ClientNo), Option<u64>>,
+    /// Encoded [`ChangeRow`](super::changes::ChangeRow) of the entry that is being applied.
+    pub(super) change: Option<BytesMut>,
 }
 
 impl Overlay {
@@ -67,6 +69,7 @@ impl Overlay {
         self.messages.clear();
         self.gone.clear();
         self.stored.clear();
+        self.change = None;
     }
 
     /// Whether the batch has index rows of this channel.

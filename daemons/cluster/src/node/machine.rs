@@ -293,7 +293,7 @@ mod tests {
         let old = Layout { features: features::FIRST, ..Layout::fresh("c", 4) };
         assert_eq!(
             [old.bootstrap(), Layout::raise(features::ALONE)].map(|command| describe(&command)),
-            ["groups 4, features 1", "features 6"]
+            ["groups 4, features 1", "features 7"]
         );
         assert_eq!([&[3, 1][..], &[], &[1, 1, 9]].map(describe), ["", "", ""]);
         assert!(apply(old.bootstrap()).unwrap() && !apply(Layout::fresh("other", 8).bootstrap()).unwrap());

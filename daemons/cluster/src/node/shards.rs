@@ -7,6 +7,7 @@ use futures_util::{StreamExt, stream};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use wk_raft::{Group, GroupError, Groups, OpenError, StateMachine};
+use wk_rpc::clock::unix_ms;
 use wk_store::{DataDb, GroupId, StoreError};
 use wk_types::{Bucket, NodeId};
 
@@ -14,6 +15,7 @@ use super::machine::{Layout, SharedLayout};
 use super::{channel_group, slot_group};
 use crate::append::ChannelGroup;
 use crate::channel::ChannelMachine;
+use crate::channel::changes::LastChange;
 use crate::channel::gap::Restores;
 use crate::error::Refusal;
 use crate::ids::Newest;
@@ -66,6 +68,7 @@ struct Inner {
     channels: Vec<Arc<ChannelGroup>>,
     newest: Newest,
     content_epoch: AtomicU64,
+    last_change: LastChange,
 }
 
 /// Groups of this node, by shard. Cheap to clone.
@@ -102,9 +105,14 @@ impl Shards {
         };
         let channels = (0..shards).map(channel).collect();
         let slot_groups = (0..shards).map(|_| OnceLock::new()).collect();
-        Self {
-            inner: Arc::new(Inner { parts, layout, slot_groups, channels, newest: Newest::default(), content_epoch: AtomicU64::new(0) }),
-        }
+        let (newest, content_epoch, last_change) = (Newest::default(), AtomicU64::new(0), LastChange::default());
+        // Changes of an earlier process are not known.
+        last_change.record(unix_ms());
+        Self { inner: Arc::new(Inner { parts, layout, slot_groups, channels, newest, content_epoch, last_change }) }
+    }
+
+    pub fn last_change(&self) -> &LastChange {
+        &self.inner.last_change
     }
 
     pub fn layout(&self) -> &Layout {

@@ -37,7 +37,7 @@ pub struct Due {
     /// Approximate size of the removed messages in files. Unit: bytes.
     pub bytes: u64,
     /// Metadata changes that remove the stream events of the removed messages.
-    pub events: Vec<pb::Command>,
+    pub events: Vec<streams::Forgotten>,
 }
 
 impl Due {
@@ -46,8 +46,14 @@ impl Due {
         Ok(Trim { kind: channel_type(&self.channel)?, id: &self.channel.id, first: self.first, first_s: self.first_s })
     }
 
-    /// Finds the messages of a log below `first`. `None`: there are none.
-    pub(crate) fn below(log: &Log<'_>, channel: pb::ChannelRef, first: u64, now_s: i64) -> Result<Option<Self>, StoreError> {
+    /// Finds the messages of a log below `first`. `None`: there are none. For `open`, see [`streams::of_gone`].
+    pub(crate) fn below(
+        log: &Log<'_>,
+        channel: pb::ChannelRef,
+        first: u64,
+        now_s: i64,
+        open: &[String],
+    ) -> Result<Option<Self>, StoreError> {
         let first = first.min(log.row.last_seq + 1);
         if first <= log.row.first_seq {
             return Ok(None);
@@ -56,7 +62,7 @@ impl Due {
         let second = kept.transpose().map_err(|_| StoreError::Shape { what: "message row" })?;
         let first_s = second.and_then(|second| u32::try_from(second).ok()).unwrap_or(0);
         let bytes = taken(log, first)?;
-        let events = streams::of_gone(log, &channel, first, second.map_or(now_s, |second| second.min(now_s)))?;
+        let events = streams::of_gone(log, &channel, first, second.map_or(now_s, |second| second.min(now_s)), open)?;
         Ok(Some(Self { bucket: log.bucket, channel, first, first_s, bytes, events }))
     }
 }
@@ -116,7 +122,7 @@ impl Look {
         if over <= row.first_seq {
             return Ok(None);
         }
-        Due::below(&log, channel, over.min(old_until(&log, self.before_s)?), self.now_s)
+        Due::below(&log, channel, over.min(old_until(&log, self.before_s)?), self.now_s, &[])
     }
 
     /// Sequence number of the first message that the limits keep.

@@ -3,21 +3,22 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::BytesMut;
 use futures_util::future::try_join_all;
-use wk_link::record::Stored;
+use wk_link::record::{Edited, Message, Stored, encode_changed, encode_row};
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::clock::unix_ms;
 use wk_store::{DataDb, StoreError};
 use wk_telemetry::CounterVec;
-use wk_types::channel::base_id;
-use wk_types::features::RETENTION;
+use wk_types::features::{CHANGES, RETENTION};
 
 use super::plan::{Due, old_until};
+use super::streams::Forgotten;
 use super::temporary::Unused;
 use super::{Reclaim, Settings, streams};
 use crate::append::ChannelGroup;
 use crate::browse::{self, Log};
-use crate::channel::command::{Delete, Forget, encode_delete, encode_forget, encode_trims, read_removed};
+use crate::channel::command::{Delete, Forget, Remains, encode_delete, encode_forget, encode_recorded_delete, encode_trims, read_removed};
 use crate::channel::read::{channel, channel_type};
 use crate::error::Refusal;
 use crate::limits::{COMMANDS_MAX, TRIMS_MAX};
@@ -65,7 +66,7 @@ impl Removal {
     pub(super) async fn trim(&self, group: &Arc<ChannelGroup>, due: &[Due], why: Why) -> Result<u64, Refusal> {
         let mut removed = 0;
         for part in due.chunks(TRIMS_MAX) {
-            self.change(part.iter().flat_map(|due| due.events.iter().cloned()).collect()).await?;
+            self.forget_streams(part.iter().flat_map(|due| &due.events)).await?;
             let trims = part.iter().map(Due::trim).collect::<Result<Vec<_>, Refusal>>()?;
             removed += self.propose(group, encode_trims(&trims), why).await?;
             part.iter().for_each(|due| self.reclaim.owe(due.bucket, due.bytes));
@@ -93,10 +94,17 @@ impl Removal {
     }
 
     async fn propose(&self, group: &Arc<ChannelGroup>, command: bytes::Bytes, why: Why) -> Result<u64, Refusal> {
-        let proposed = self.shards.opened(group).await?.propose(command).await?;
-        let removed = read_removed(&proposed.response)?;
+        let proposed = self.shards.opened(group).await?.propose(command).await;
+        self.shards.last_change().record(unix_ms());
+        let removed = read_removed(&proposed?.response)?;
         self.removed.at(why as usize).inc_by(removed);
         Ok(removed)
+    }
+
+    /// Removes the events of streams whose messages are about to be removed.
+    async fn forget_streams(&self, streams: impl Iterator<Item = &Forgotten>) -> Result<(), Refusal> {
+        let may_close = self.shards.features() >= CHANGES;
+        self.change(streams.flat_map(|stream| stream.commands(may_close)).collect()).await
     }
 
     /// Changes metadata of any shards.
@@ -143,14 +151,19 @@ impl Removal {
         self.check()?;
         let mut messages = 0;
         loop {
-            let (db, asked) = (self.shards.db().clone(), request.clone());
-            let found = self.readers.read(move || Deletion::of(&db, &asked)).await?;
+            let (db, asked, now_ms) = (self.shards.db().clone(), request.clone(), unix_ms());
+            let found = self.readers.read(move || Deletion::of(&db, &asked, now_ms)).await?;
             if !found.messages.is_empty() {
                 let id = &found.channel.id;
                 let bucket = crate::shard::keys::bucket(id);
-                self.change(found.events).await?;
+                self.forget_streams(found.events.iter()).await?;
                 let delete = Delete { kind: channel_type(&found.channel)?, id, messages: found.messages };
-                messages += self.propose(self.shards.channel(bucket), encode_delete(&delete), Why::Request).await?;
+                let command = if self.shards.features() < CHANGES {
+                    encode_delete(&delete)
+                } else {
+                    encode_recorded_delete(&delete, &Remains { now_ms, records: &found.remains })
+                };
+                messages += self.propose(self.shards.channel(bucket), command, Why::Request).await?;
                 self.reclaim.owe(bucket, found.bytes);
             }
             if !forget_done(&mut request, found.done) {
@@ -171,7 +184,7 @@ fn below(db: &DataDb, request: pb::ClearRequest, now_s: i64) -> Result<Option<Du
         Some(Before::Second(second)) => old_until(&log, second)?,
         None => row.last_seq + 1,
     };
-    Ok(Due::below(&log, reference, first, now_s)?)
+    Ok(Due::below(&log, reference, first, now_s, &streams::open(db)?)?)
 }
 
 /// Messages that a request wants to delete.
@@ -179,32 +192,47 @@ struct Deletion {
     channel: pb::ChannelRef,
     /// Sequence number and id of each message.
     messages: Vec<(u64, i64)>,
-    /// Metadata changes that remove their events.
-    events: Vec<pb::Command>,
+    /// See [`Remains::records`].
+    remains: BytesMut,
+    /// Streams of the messages.
+    events: Vec<Forgotten>,
     bytes: u64,
     /// Number of sequence numbers, ids and client numbers in the request that were handled.
     done: usize,
 }
 
 impl Deletion {
-    fn of(db: &DataDb, request: &pb::FindRequest) -> Result<Self, Refusal> {
+    fn of(db: &DataDb, request: &pb::FindRequest, now_ms: i64) -> Result<Self, Refusal> {
         let reply = browse::find(db, request)?;
-        let rows = Stored::read_all(&reply.records).map_err(|_| StoreError::Shape { what: "message row" })?;
-        let channel = request.channel.clone().unwrap_or_default();
-        let base = pb::ChannelRef { id: base_id(&channel.id).to_owned(), r#type: channel.r#type };
-        let is_stream = |row: &&Stored<'_>| row.message.setting & STREAM != 0 && !row.message.client_msg_no.is_empty();
+        let mut rows = Stored::read_all(&reply.records).map_err(|_| StoreError::Shape { what: "message row" })?;
         // A request may name the same message in several ways.
-        let mut messages: Vec<(u64, i64)> = rows.iter().map(|row| (row.message_seq, row.message.message_id)).collect();
-        messages.sort_unstable();
-        messages.dedup();
+        rows.sort_unstable_by_key(|row| row.message_seq);
+        rows.dedup_by_key(|row| row.message_seq);
+        let channel = request.channel.clone().unwrap_or_default();
+        let (mut remains, mut events) = (BytesMut::new(), Vec::new());
+        for row in &rows {
+            Stored::encode_from_row(&mut remains, row.message_seq, &without_payload(row, now_ms));
+            if row.message.setting & STREAM != 0 && !row.message.client_msg_no.is_empty() {
+                events.extend(streams::of_deleted(db, &channel, &row.message)?);
+            }
+        }
         Ok(Self {
-            messages,
-            events: rows.iter().filter(is_stream).flat_map(|row| streams::forget(&base, row.message.client_msg_no)).collect(),
+            messages: rows.iter().map(|row| (row.message_seq, row.message.message_id)).collect(),
+            remains,
+            events,
             bytes: reply.records.len() as u64,
             done: usize::try_from(reply.done).unwrap_or(usize::MAX),
             channel,
         })
     }
+}
+
+/// Encodes the last version of a deleted message as a `msg` row.
+fn without_payload(stored: &Stored<'_>, now_ms: i64) -> Vec<u8> {
+    let mut message = BytesMut::from(encode_changed(&Message { payload: &[], ..stored.message }, Some(0)));
+    let time_ms = stored.edited.map_or(now_ms, |edited| now_ms.max(edited.time_ms + 1));
+    Edited { version: stored.version().saturating_add(1), time_ms, request: 0, change: pb::MessageChange::Delete }.encode(&mut message);
+    encode_row(stored.timestamp_s, &message)
 }
 
 /// Removes the first `done` items from a request, because they were handled. Returns false if no item is left.

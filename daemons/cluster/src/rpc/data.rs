@@ -139,6 +139,7 @@ impl Dispatch {
             features: self.shards.features(),
             disk_short: self.appender.gate().disk_is_short(),
             content_epoch: self.shards.content_epoch(),
+            last_change: self.shards.last_change().clone(),
         };
         let answer = Answer::new(request.id, place, open.clone(), standing);
         let Some(op) = request.op else {
@@ -192,7 +193,7 @@ impl Dispatch {
                 let positions = Arc::clone(&self.positions);
                 self.read(&self.slow_readers, answer, move |db| positions.count(db, &request, Instant::now()).map(ReplyResult::Readers));
             }
-            Op::Events(request) => self.read(&self.readers, answer, move |db| events::read(db, &request).map(ReplyResult::Events)),
+            Op::Events(request) => self.read(&self.readers, answer, move |db| events::read(db, request).map(ReplyResult::Events)),
             slow => self.read(&self.slow_readers, answer, move |db| reads::slow(db, slow)),
         }
         None
@@ -284,6 +285,7 @@ impl Dispatch {
             limit: request.limit,
             buckets,
             bare: request.bare,
+            changes: request.changes,
         };
         loop {
             // The applied index is read before the rows: all rows up to it are then visible.
@@ -400,6 +402,7 @@ fn kind(op: &Op) -> usize {
         Op::Edited(_) => 25,
         Op::Readers(_) => 26,
         Op::News(_) => 27,
+        Op::Current(_) => 28,
     };
     debug_assert!(index < REQUEST_KINDS.len(), "every kind has a series");
     index

@@ -8,12 +8,12 @@ use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_rpc::clock::unix_ms;
 use wk_store::keys::{hash_payload, hash64};
 use wk_store::{DataDb, StoreError};
-use wk_types::features::EDITS;
+use wk_types::features::{CHANGES, EDITS};
 
 use super::Dispatch;
 use crate::answer::Answer;
 use crate::browse::Log;
-use crate::channel::command::{Edit, EditResult, encode_edit};
+use crate::channel::command::{Edit, EditResult, StreamEnd, encode_edit, encode_stream_end};
 use crate::channel::machine::{check_channel, check_edit};
 use crate::channel::read::{channel, channel_type};
 use crate::error::Refusal;
@@ -29,23 +29,24 @@ impl Dispatch {
             return Err(Refusal::not_ready("edits come 10 minutes after the upgrade, with several nodes by `wkctl nodes upgrade`"));
         }
         self.appender.gate().check()?;
-        let (db, asked) = (self.shards.db().clone(), request.clone());
-        let row = self.readers.read(move || new_row(&db, &asked)).await?;
-        let (Some(row), Some(channel)) = (row, &request.channel) else { return Ok(reply(EditResult::Missing)) };
-        let edit = Edit {
-            now_ms: unix_ms(),
-            kind: channel_type(channel)?,
-            id: &channel.id,
-            seq: request.message_seq.into(),
-            expected: request.expected_version,
-            request: hash64(&[request.request_id.as_bytes(), &hash_payload(&request.payload).to_be_bytes()]),
-            row: &row,
+        let change = if self.shards.features() < CHANGES { pb::MessageChange::Unspecified } else { request.change() };
+        let Some(channel) = &request.channel else { return Err(Refusal::rejected("request has no channel")) };
+        let (kind, id, seq) = (channel_type(channel)?, &*channel.id, request.message_seq.into());
+        let command = if change == pb::MessageChange::StreamEnd && request.payload.is_empty() {
+            encode_stream_end(&StreamEnd { now_ms: unix_ms(), kind, id, seq })
+        } else {
+            let (db, asked) = (self.shards.db().clone(), request.clone());
+            let Some(row) = self.readers.read(move || new_row(&db, &asked)).await? else { return Ok(reply(EditResult::Missing)) };
+            let hash = hash64(&[request.request_id.as_bytes(), &hash_payload(&request.payload).to_be_bytes()]);
+            let edit = Edit { now_ms: unix_ms(), kind, id, seq, expected: request.expected_version, request: hash, change, row: &row };
+            check_edit(&edit)?;
+            encode_edit(&edit)
         };
-        check_edit(&edit)?;
-        let group = self.shards.channel(check_channel(&channel.id)?);
+        let group = self.shards.channel(check_channel(id)?);
         self.shards.opened(group).await?;
-        let proposed = group.in_order(encode_edit(&edit), 1).await?;
-        EditResult::read(&proposed.response).map(reply)
+        let proposed = group.in_order(command, 1).await;
+        self.shards.last_change().record(unix_ms());
+        EditResult::read(&proposed?.response).map(reply)
     }
 }
 

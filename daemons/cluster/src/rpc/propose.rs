@@ -14,7 +14,7 @@ use super::Dispatch;
 use crate::answer::Answer;
 use crate::error::Refusal;
 use crate::metrics::Refused;
-use crate::shard::command::{Command, check_features, check_propose, makes_room, read_answer};
+use crate::shard::command::{Command, check_features, check_propose, fit_features, makes_room, read_answer};
 use crate::shard::read::offers;
 
 /// Commands of one shard, in order, with their group.
@@ -88,9 +88,10 @@ impl Dispatch {
     }
 
     /// Splits the commands by shard, keeping their order. Also returns the shard of the first one.
-    fn split(&self, request: pb::ProposeRequest) -> Result<(u16, BTreeMap<u16, Part<'_>>), Refusal> {
+    fn split(&self, mut request: pb::ProposeRequest) -> Result<(u16, BTreeMap<u16, Part<'_>>), Refusal> {
         let buckets = check_propose(&request)?;
         check_features(&request, &buckets, self.shards.features())?;
+        fit_features(&mut request, self.shards.features());
         match self.appender.gate().check() {
             Err(refusal) if refusal.code == pb::Code::DiskFull && request.commands.iter().all(makes_room) => {}
             checked => checked?,

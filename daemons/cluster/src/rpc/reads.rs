@@ -39,6 +39,7 @@ pub(super) fn slow(db: &DataDb, op: Op) -> Result<ReplyResult, Refusal> {
         Op::Recent(request) => heads::recent(db, &request).map(ReplyResult::Recent),
         Op::Channels(request) => browse::channels(db, &request).map(ReplyResult::Channels),
         Op::Rows(request) => browse::rows(db, &request).map(ReplyResult::Rows),
+        Op::Current(request) => browse::current(db, &request).map(ReplyResult::Current),
         Op::Spool(request) => spool::oldest(db, &request).map(ReplyResult::Spool),
         Op::Dead(request) => dead::read(db, &request).map(ReplyResult::Dead),
         _ => Err(Refusal::rejected("request is not a read")),

@@ -4,7 +4,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use wk_link::codec::{Reader, put_text};
 use wk_proto::cluster::v1 as pb;
-use wk_types::features::{FIRST, RETENTION};
+use wk_types::features::{CHANGES, FIRST, RETENTION};
+use wk_types::limits::STREAM_KEYS_MAX;
 use wk_types::{Bucket, ChannelType};
 
 use super::{dead, events, keys, spool};
@@ -83,10 +84,35 @@ pub fn check_propose(request: &pb::ProposeRequest) -> Result<Vec<Bucket>, Refusa
 /// The request needs a newer feature.
 pub fn check_features(request: &pb::ProposeRequest, buckets: &[Bucket], features: u32) -> Result<(), Refusal> {
     let new = || request.commands.iter().find_map(came_with_retention);
+    if features < CHANGES && request.commands.iter().any(came_with_changes) {
+        return Err(Refusal::not_ready("this change needs feature level 7, which comes after the upgrade"));
+    }
     match features {
         ..=FIRST => check_first_release(request, buckets),
         RETENTION.. => Ok(()),
         _ => new().map_or(Ok(()), |what| Err(Refusal::not_ready(format!("{what} 10 minutes after the upgrade")))),
+    }
+}
+
+/// Whether a command needs the feature level [`CHANGES`].
+fn came_with_changes(command: &pb::Command) -> bool {
+    use pb::command::Change as C;
+    let is_new = |how| matches!(how, pb::How::Enter | pb::How::Stay | pb::How::Suspend);
+    match &command.change {
+        Some(C::Add(change) | C::Remove(change)) => change.list.as_ref().is_some_and(|key| key.list() == pb::List::OpenStreams),
+        Some(C::Conversation(change)) => is_new(change.how()),
+        Some(C::Owe(owe)) => is_new(owe.how()),
+        Some(C::Events(change)) => change.events.as_ref().is_some_and(|events| events.keys.len() > STREAM_KEYS_MAX),
+        _ => false,
+    }
+}
+
+/// Clears the optional fields that nodes below this feature level would drop, so that all replicas store the same rows.
+pub fn fit_features(request: &mut pb::ProposeRequest, features: u32) {
+    for command in request.commands.iter_mut().filter(|_| features < CHANGES) {
+        if let Some(pb::command::Change::Events(pb::EventsChange { events: Some(events), .. })) = &mut command.change {
+            events.keys.iter_mut().for_each(|key| key.private = false);
+        }
     }
 }
 
@@ -168,7 +194,7 @@ fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal
             at(&channel.id)?;
             keys::owed(channel, 0)?;
             owe.uids.iter().try_for_each(|uid| keys::check_uid(uid).map(drop))?;
-            let known = matches!(owe.how(), pb::How::Join | pb::How::Leave | pb::How::IfMissing);
+            let known = !matches!(owe.how(), pb::How::Unspecified | pb::How::Change | pb::How::IfPresent);
             if known { Ok(owe.uids.len()) } else { Err(Refusal::rejected("this `how` is not allowed in a pending conversation change")) }
         }
         C::Paid(key) => {

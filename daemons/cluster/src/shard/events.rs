@@ -157,13 +157,14 @@ pub(super) fn save(overlay: &mut Overlay, change: pb::EventsChange) -> Result<()
 }
 
 /// Stored state of several streams, in the order of the request. Ends early when the answer gets too large.
-pub fn read(db: &DataDb, request: &pb::EventsRequest) -> Result<pb::EventsReply, Refusal> {
+pub fn read(db: &DataDb, mut request: pb::EventsRequest) -> Result<pb::EventsReply, Refusal> {
     if request.of.is_empty() || request.of.len() > usize::try_from(ROWS_MAX).unwrap_or(usize::MAX) {
         return Err(Refusal::rejected("number of streams is out of range"));
     }
     let (mut reply, mut bytes) = (pb::EventsReply::default(), 0);
-    for of in &request.of {
-        let events = one(db, &StreamPrefix::of(Some(of))?)?;
+    for of in std::mem::take(&mut request.of) {
+        let mut events = one(db, &StreamPrefix::of(Some(&of))?)?;
+        request.fit(&mut events);
         bytes += events.encoded_len();
         if bytes > ANSWER_BYTES_MAX && !reply.events.is_empty() {
             break;
@@ -171,6 +172,11 @@ pub fn read(db: &DataDb, request: &pb::EventsRequest) -> Result<pb::EventsReply,
         reply.events.push(events);
     }
     Ok(reply)
+}
+
+/// Stored state of one stream. Empty: it has no events.
+pub fn stored(db: &DataDb, of: &pb::EventsOf) -> Result<pb::Events, StoreError> {
+    StreamPrefix::of(Some(of)).map_or_else(|_| Ok(pb::Events::default()), |stream| one(db, &stream))
 }
 
 /// Client numbers of a channel's streams that have events.

@@ -1,7 +1,7 @@
 //! Counts who has read a message (`docs/protocol/semantics.md` §7.3).
 //!
 //! No readers are stored for single messages: each member has one read position in the channel. The positions of all members are read together, and
-//! cached for some seconds. So many requests for a group cost about as much as one.
+//! those of a large group are cached for some seconds. So many requests for the group cost about as much as one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,7 +21,10 @@ use super::read::scan;
 use crate::channel::read::{channel as log_of, channel_type};
 use crate::channel::rows::{ChanRow, decode_seq, seq_u32};
 use crate::error::Refusal;
-use crate::limits::{COUNTED_MESSAGES_MAX, POSITIONS_CHANNELS_MAX, POSITIONS_KEPT, POSITIONS_KEPT_FACTOR, POSITIONS_MEMBERS_MAX, ROWS_MAX};
+use crate::limits::{
+    COUNTED_MESSAGES_MAX, POSITIONS_CHANNELS_MAX, POSITIONS_KEPT, POSITIONS_KEPT_FACTOR, POSITIONS_MEMBERS_MAX, POSITIONS_MEMBERS_MIN,
+    ROWS_MAX,
+};
 
 /// Member of a channel. Only the hash of the uid is stored, because the cache may hold the members of many large groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,6 +33,8 @@ struct Member {
     uid: u64,
     /// Time at which the member was added. 0: always a member. Unit: s since 1970.
     added_s: u32,
+    /// See [`ConversationRow::joined`]. Where it is not known, only `added_s` tells which messages are older than the membership.
+    joined: u32,
     /// Newest sequence number that the member has read or written.
     read: u32,
 }
@@ -62,8 +67,9 @@ impl Positions {
         for seq in request.message_seqs.iter().copied().filter(|seq| u64::from(*seq) >= log.first_seq) {
             let Some(row) = db.get(Cf::Msg, store_keys::msg(bucket, ChannelNumber(log.number), seq.into()))? else { continue };
             let (written_s, _) = decode_row(&row).map_err(|_| StoreError::Shape { what: "message row" })?;
+            let was_member = |member: &Member| member.joined < seq && i64::from(member.added_s) <= written_s;
             let (mut read, mut unread) = (0, 0);
-            for member in members.iter().filter(|member| i64::from(member.added_s) <= written_s && member.uid != without) {
+            for member in members.iter().filter(|member| was_member(member) && member.uid != without) {
                 if member.read >= seq {
                     read += 1;
                 } else {
@@ -88,11 +94,18 @@ impl Positions {
         }
         let began = Instant::now();
         let members: Arc<[Member]> = members(db, channel, bucket, log)?.into();
+        if members.len() < POSITIONS_MEMBERS_MIN {
+            return Ok(members);
+        }
         let until = now + (began.elapsed() * POSITIONS_KEPT_FACTOR).clamp(POSITIONS_KEPT.0, POSITIONS_KEPT.1);
         let mut all = self.0.lock();
         all.retain(|kept| kept.channel != *channel && now < kept.until);
         all.push_back(Kept { channel: channel.clone(), until, members: Arc::clone(&members) });
-        while all.len() > POSITIONS_CHANNELS_MAX || all.iter().map(|kept| kept.members.len()).sum::<usize>() > POSITIONS_MEMBERS_MAX {
+        // The cost of reading a channel again grows with its members.
+        if let Some(smallest) = (0..all.len()).min_by_key(|at| all[*at].members.len()).filter(|_| all.len() > POSITIONS_CHANNELS_MAX) {
+            all.remove(smallest);
+        }
+        while all.iter().map(|kept| kept.members.len()).sum::<usize>() > POSITIONS_MEMBERS_MAX {
             all.pop_front();
         }
         Ok(members)
@@ -137,8 +150,9 @@ fn add(db: &DataDb, channel: &pb::ChannelRef, listed: &[pb::Member], members: &m
     for ((_, member), row) in asked.iter().zip(db.multi_get(Cf::Meta, &keys)?) {
         let row = row.map(|row| ConversationRow::decode(&row)).transpose()?;
         if let Some(row) = row.filter(ConversationRow::is_chat) {
-            let added_s = u32::try_from(member.created_at_ms / 1000).unwrap_or(0);
-            members.push(Member { uid: hash_uid(&member.uid), added_s, read: row.read });
+            // Replacing the member list creates the rows of members again, but not their conversations.
+            let added_s = u32::try_from(member.created_at_ms.min(row.created_at_ms) / 1000).unwrap_or(0);
+            members.push(Member { uid: hash_uid(&member.uid), added_s, joined: row.joined, read: row.seen });
         }
     }
     Ok(())

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use tokio::sync::watch;
 use wk_cluster::channel::ChannelMachine;
 use wk_cluster::channel::command::{
-    CursorChange, Delete, EDIT_VERSION, Edit, Forget, Import, RETENTION_VERSION, SENDERS_VERSION, Trim, VERSION, begin_append,
+    CHANGE_VERSION, CursorChange, Delete, Edit, Forget, Import, RETENTION_VERSION, SENDERS_VERSION, Trim, VERSION, begin_append,
     encode_cursors, encode_delete, encode_edit, encode_forget, encode_import, encode_loss, encode_trims,
 };
 use wk_cluster::ids::Newest;
@@ -131,7 +131,16 @@ fn channel_command() -> impl Strategy<Value = Bytes> {
         let text = Text::new(seq.cast_signed() + 100, "u1", &if no == 0 { String::new() } else { format!("no{no}") }, b"new");
         let row = encode_row(9, &encode_changed(&text.message(), Some(hash_payload(&[no % 2]))));
         let id = format!("c{channel}");
-        encode_edit(&Edit { now_ms: now * 700, kind: 2, id: &id, seq, expected, request: u64::from(no % 2), row: &row })
+        encode_edit(&Edit {
+            now_ms: now * 700,
+            kind: 2,
+            id: &id,
+            seq,
+            expected,
+            request: u64::from(no % 2),
+            row: &row,
+            change: pb::MessageChange::Unspecified,
+        })
     });
     let loss = (0..9_i64).prop_map(|now| encode_loss(now * 700));
     prop_oneof![6 => append, 2 => cursor, 1 => broken, 1 => trims, 1 => delete, 2 => forget, 4 => import, 6 => edit, 1 => loss]
@@ -207,7 +216,7 @@ fn a_command_of_a_newer_version_stops_the_machine() {
     let folder = tempfile::tempdir().expect("a folder");
     let db = DataDb::open(folder.path(), &Options::default()).expect("a database");
     let context = ApplyContext { record: Bytes::from_static(b"r"), index: 1, replay: false };
-    let entry = Entry { index: 1, term: 1, command: Bytes::from_static(&[EDIT_VERSION + 1, 1]) };
+    let entry = Entry { index: 1, term: 1, command: Bytes::from_static(&[CHANGE_VERSION + 1, 1]) };
     assert!(channel_machine(db.clone()).apply(&context, vec![entry.clone()]).is_err());
     assert!(shard_machine(db).apply(&context, vec![entry]).is_err());
 }

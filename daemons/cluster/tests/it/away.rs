@@ -181,6 +181,8 @@ impl Consumer for Backend {
             timestamp_s: std::str::from_utf8(stored.message.payload).ok().and_then(|text| text.parse().ok()).unwrap_or(0),
             lane: 0,
             body: stored.message.client_msg_no.to_owned().into(),
+            change: pb::MessageChange::Unspecified,
+            version: 0,
         };
         Some(Stored::read_all(&entry.records).ok()?.iter().map(message).collect())
     }

@@ -140,8 +140,16 @@ async fn journal_all(client: &mut Client) -> HashSet<(String, u64)> {
     for shard in 0..4 {
         let mut after = 0;
         loop {
-            let request =
-                pb::JournalRequest { group: shard, after, limit: 100, buckets: vec![], wait_ms: 0, after_each: vec![], bare: false };
+            let request = pb::JournalRequest {
+                group: shard,
+                after,
+                limit: 100,
+                buckets: vec![],
+                wait_ms: 0,
+                after_each: vec![],
+                bare: false,
+                changes: false,
+            };
             let reply = client.journal(request).await;
             for entry in &reply.entries {
                 let channel = entry.channel.as_ref().unwrap().id.clone();

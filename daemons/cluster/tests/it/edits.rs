@@ -13,7 +13,7 @@ fn edit(message_seq: u32, expected_version: u32, request_id: &str, payload: &'st
     let channel = Some(group("g1"));
     let request_id = request_id.into();
     let payload = payload.into();
-    pb::EditRequest { channel, message_seq, expected_version, request_id, payload }
+    pb::EditRequest { channel, message_seq, expected_version, request_id, payload, change: pb::MessageChange::BackendEdit.into() }
 }
 
 /// Payloads and versions of all messages.

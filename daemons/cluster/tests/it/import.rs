@@ -104,14 +104,16 @@ async fn the_events_of_an_old_stream_go_with_its_message() {
     let events = pb::Events { revision: 1, writer: 1, keys: vec![key], ..Default::default() };
     let save = pb::EventsChange { of: Some(of.clone()), events: Some(events), pieces: Vec::new() };
     let save = pb::Command { routing_id: "g".into(), change: Some(pb::command::Change::Events(save)) };
-    let stream = pb::StreamRow { channel: Some(group("g")), from_uid: "ann".into(), message_id: old(2).id };
+    let stream = pb::StreamRow { channel: Some(group("g")), from_uid: "ann".into(), message_id: old(2).id, deleted: false };
     // A save may be repeated.
     for command in [&save, &stream.put(&old(2).no), &save] {
         client.call(Op::Propose(pb::ProposeRequest { commands: vec![command.clone()] })).await.unwrap();
     }
     assert_eq!(import(&mut client, request("g", 0, 1..=3, false)).await, Ok((true, 3)));
     let mut text = async || {
-        let Ok(ReplyResult::Events(reply)) = client.call(Op::Events(pb::EventsRequest { of: vec![of.clone()] })).await else {
+        let Ok(ReplyResult::Events(reply)) =
+            client.call(Op::Events(pb::EventsRequest { of: vec![of.clone()], public: false, values_max: None })).await
+        else {
             unreachable!("no answer")
         };
         reply.events[0].keys.first().map(|key| key.text.clone())

@@ -132,7 +132,16 @@ impl Node {
                 let Some(text) = self.logs[number].get(seq as usize - 1) else { return };
                 let message = encode_changed(&Message { payload: b"longer", ..text.message() }, Some(hash_payload(&text.payload)));
                 let row = &encode_row(NOW_MS / 1000, &message);
-                let edit = Edit { now_ms: NOW_MS, kind: kind.0, id: &id, seq: seq.into(), expected: 0, request: 7, row };
+                let edit = Edit {
+                    now_ms: NOW_MS,
+                    kind: kind.0,
+                    id: &id,
+                    seq: seq.into(),
+                    expected: 0,
+                    request: 7,
+                    row,
+                    change: pb::MessageChange::Unspecified,
+                };
                 return self.machines.apply(true, encode_edit(&edit));
             }
             Step::Delete(seq) if seq <= last => {
@@ -152,7 +161,7 @@ impl Node {
                     pb::EventsOf { channel: Some(pb::ChannelRef { id: id.to_string(), r#type: kind.0.into() }), client_msg_no: "s".into() };
                 let key =
                     pb::EventKey { key: "main".into(), status: pb::EventStatus::Closed.into(), text: "all".into(), ..Default::default() };
-                let events = pb::Events { revision: 1, writer: 9, last_seq: 1, keys: vec![key], absorbed: Vec::new() };
+                let events = pb::Events { revision: 1, writer: 9, last_seq: 1, keys: vec![key], absorbed: Vec::new(), omitted: false };
                 return self.propose(&id, C::Events(pb::EventsChange { of: Some(of), events: Some(events), pieces: Vec::new() }));
             }
             Step::Join => pb::ConversationChange { kinds: both, how: pb::How::Join.into(), read: Some(last / 2), ..position },

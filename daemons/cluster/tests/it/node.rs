@@ -299,8 +299,16 @@ async fn the_journal_wakes_its_readers_and_is_cut_behind_them() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::open(folder.path(), 1).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    let ask =
-        |after, wait_ms, buckets| pb::JournalRequest { group: 0, after, limit: 1000, buckets, wait_ms, after_each: vec![], bare: false };
+    let ask = |after, wait_ms, buckets| pb::JournalRequest {
+        group: 0,
+        after,
+        limit: 1000,
+        buckets,
+        wait_ms,
+        after_each: vec![],
+        bare: false,
+        changes: false,
+    };
     let empty = client.journal(ask(0, 0, vec![])).await;
     assert_eq!((empty.entries.len(), empty.groups), (0, 1));
 

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use wk_cluster::channel::ChannelMachine;
 use wk_cluster::channel::command::{Delete, SENDERS_VERSION, Trim, begin_append, encode_delete, encode_trims};
 use wk_cluster::ids::Newest;
-use wk_cluster::limits::{COUNTED_MESSAGES_MAX, POSITIONS_KEPT};
+use wk_cluster::limits::{COUNTED_MESSAGES_MAX, POSITIONS_CHANNELS_MAX, POSITIONS_KEPT, POSITIONS_MEMBERS_MIN};
 use wk_cluster::metrics::ApplyMetrics;
 use wk_cluster::node::GroupPlace;
 use wk_cluster::shard::ShardMachine;
@@ -34,9 +34,9 @@ const USERS: u8 = 8;
 enum Step {
     Join,
     Leave,
-    /// Put on the deny list: the conversation is removed, but the user stays a member.
+    /// Put on the deny list: the conversation is suspended, but the user stays a member.
     Deny,
-    /// Taken off the deny list: nothing counts as read.
+    /// Taken off the deny list.
     Allow,
     Read(u32),
     Write,
@@ -64,14 +64,19 @@ fn step() -> impl Strategy<Value = (u8, Step)> {
 #[derive(Debug, Default)]
 struct Model {
     now_ms: i64,
-    /// Second in which each member was added.
-    members: BTreeMap<u8, i64>,
-    /// Read position of each conversation.
-    read: BTreeMap<u8, u32>,
+    members: BTreeMap<u8, Member>,
     /// Newest message of each user.
     wrote: BTreeMap<u8, u32>,
-    /// Second in which each message was stored. `None`: it was deleted.
-    messages: Vec<Option<i64>>,
+    /// Whether each message still exists.
+    messages: Vec<bool>,
+}
+
+#[derive(Debug, Default)]
+struct Member {
+    /// Newest message at the time of joining.
+    joined: u32,
+    read: u32,
+    is_denied: bool,
 }
 
 impl Model {
@@ -82,29 +87,22 @@ impl Model {
     fn take(&mut self, user: u8, step: Step) {
         let last = self.last();
         match step {
-            Step::Join => {
-                self.members.entry(user).or_insert(self.now_ms / 1000);
-                self.read.insert(user, last);
-            }
-            Step::Leave => {
-                self.members.remove(&user);
-                self.read.remove(&user);
-            }
-            Step::Deny => {
-                self.read.remove(&user);
-            }
-            Step::Allow => {
-                self.read.entry(user).or_insert(0);
+            Step::Join => self.members.entry(user).or_insert(Member { joined: last, ..Member::default() }).is_denied = false,
+            Step::Leave => drop(self.members.remove(&user)),
+            Step::Deny | Step::Allow => {
+                self.members.entry(user).and_modify(|member| member.is_denied = matches!(step, Step::Deny));
             }
             Step::Read(seq) => {
-                self.read.entry(user).and_modify(|read| *read = seq.min(last).max(*read));
+                if let Some(member) = self.members.get_mut(&user).filter(|member| !member.is_denied) {
+                    member.read = member.read.max(seq.min(last));
+                }
             }
             Step::Write => {
-                self.messages.push(Some(self.now_ms / 1000));
+                self.messages.push(true);
                 self.wrote.insert(user, last + 1);
             }
-            Step::Delete(seq) => self.messages.iter_mut().skip(seq as usize - 1).take(1).for_each(|message| *message = None),
-            Step::Trim(first) => self.messages.iter_mut().take(first as usize - 1).for_each(|message| *message = None),
+            Step::Delete(seq) => self.messages.iter_mut().skip(seq as usize - 1).take(1).for_each(|exists| *exists = false),
+            Step::Trim(first) => self.messages.iter_mut().take(first as usize - 1).for_each(|exists| *exists = false),
             Step::Wait(ms) => self.now_ms += ms,
         }
     }
@@ -112,14 +110,13 @@ impl Model {
     /// For each message: its sequence, and the numbers of members who have and have not read it.
     fn counted(&self, without: u8) -> Vec<(u32, u32, u32)> {
         let count = |users: usize| u32::try_from(users).expect("few users");
-        let one = |(seq, written): (u32, &Option<i64>)| {
-            let written = (*written)?;
-            let there = self.members.iter().filter(|(user, added)| **user != without && **added <= written);
-            let positions = there.filter_map(|(user, _)| Some(*self.read.get(user)?.max(self.wrote.get(user).unwrap_or(&0))));
+        let one = |(seq, _): (u32, &bool)| {
+            let there = self.members.iter().filter(|(user, member)| **user != without && member.joined < seq && !member.is_denied);
+            let positions = there.map(|(user, member)| member.read.max(*self.wrote.get(user).unwrap_or(&0)));
             let (read, unread): (Vec<u32>, Vec<u32>) = positions.partition(|position| *position >= seq);
-            Some((seq, count(read.len()), count(unread.len())))
+            (seq, count(read.len()), count(unread.len()))
         };
-        (1..).zip(&self.messages).filter_map(one).collect()
+        (1..).zip(&self.messages).filter(|(_, exists)| **exists).map(one).collect()
     }
 }
 
@@ -159,7 +156,7 @@ impl Machines {
             members: vec![uid.clone()],
         };
         let conversation = |how: pb::How, read| {
-            let kinds = pb::Kinds::Chat.into();
+            let kinds = if matches!(how, pb::How::Suspend | pb::How::IfPresent) { pb::Kinds::Chat } else { pb::Kinds::Both }.into();
             C::Conversation(pb::ConversationChange {
                 uid: uid.clone(),
                 channel: Some(group("g")),
@@ -169,10 +166,12 @@ impl Machines {
                 ..Default::default()
             })
         };
+        let member = model.members.get(&user);
         let changes = match step {
-            Step::Join => vec![C::Add(list()), conversation(pb::How::Join, Some(last))],
+            Step::Join => vec![C::Add(list()), conversation(if member.is_some() { pb::How::Stay } else { pb::How::Enter }, Some(last))],
+            Step::Read(_) if member.is_some_and(|member| member.is_denied) => return,
             Step::Leave => vec![C::Remove(list()), conversation(pb::How::Leave, None)],
-            Step::Deny => vec![conversation(pb::How::Leave, None)],
+            Step::Deny => vec![conversation(pb::How::Suspend, None)],
             Step::Allow => vec![conversation(pb::How::IfMissing, None)],
             Step::Read(seq) => vec![conversation(pb::How::IfPresent, Some(seq.min(last)))],
             Step::Write => {
@@ -223,20 +222,27 @@ proptest! {
 }
 
 #[test]
-fn positions_are_read_again_when_they_are_old() {
+fn positions_of_a_large_group_are_cached_until_they_are_old_whatever_other_chats_do() {
     let folder = tempfile::tempdir().unwrap();
     let mut machines = Machines::open(DataDb::open(folder.path(), &Options::default()).unwrap());
-    let mut model = Model::default();
-    for (user, step) in [(0, Step::Join), (1, Step::Join), (0, Step::Write)] {
-        machines.take(&model, user, step);
-        model.take(user, step);
-    }
-    let (positions, now) = (Positions::default(), Instant::now());
+    let (mut model, members) = (Model::default(), u8::try_from(POSITIONS_MEMBERS_MIN).unwrap());
+    (0..=members).for_each(|user| machines.take(&model, user, Step::Join));
+    machines.take(&model, 0, Step::Write);
+    model.take(0, Step::Join);
+    model.take(0, Step::Write);
+    let (positions, now, members) = (Positions::default(), Instant::now(), u32::from(members));
     let ask = |db: &DataDb, later: Duration| counts(positions.count(db, &request([1], "u0"), now + later).unwrap());
-    assert_eq!(ask(&machines.db, Duration::ZERO), [(1, 0, 1)]);
+    assert_eq!(ask(&machines.db, Duration::ZERO), [(1, 0, members)]);
+    for chat in 0..=POSITIONS_CHANNELS_MAX {
+        let (id, mut command) = (format!("small{chat}"), begin_append(SENDERS_VERSION, 0, 0));
+        command.put_slice(&frames(&[(&id, vec![Text::new(1_000 + i64::try_from(chat).unwrap(), "u0", "", b"x")])]));
+        machines.apply(true, command.freeze());
+        let asked = pb::ReadersRequest { channel: Some(group(&id)), ..request([1], "u0") };
+        assert_eq!(counts(positions.count(&machines.db, &asked, now).unwrap()), [(1, 0, 0)]);
+    }
     machines.take(&model, 1, Step::Read(1));
-    assert_eq!(ask(&machines.db, POSITIONS_KEPT.0 / 2), [(1, 0, 1)]);
-    assert_eq!(ask(&machines.db, POSITIONS_KEPT.1), [(1, 1, 0)]);
+    assert_eq!(ask(&machines.db, POSITIONS_KEPT.0 / 2), [(1, 0, members)]);
+    assert_eq!(ask(&machines.db, POSITIONS_KEPT.1), [(1, 1, members - 1)]);
 }
 
 #[tokio::test]

@@ -139,3 +139,38 @@ async fn a_folder_of_release_0_2_opens_whole_and_gets_its_first_edit() {
     assert!(matches!(changed[..], [new] if new.message_seq == 301 && new.message.payload == b"edited"), "{changed:?}");
     node.close().await;
 }
+
+#[tokio::test]
+async fn a_folder_of_release_0_3_opens_whole_and_records_changes_after_the_waiting_time() {
+    let folder = tempfile::tempdir().unwrap();
+    copy(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2-features-6"), folder.path());
+    let grown = Config { node: wk_types::NodeId(1001), ..config(folder.path(), 16) };
+    let read = pb::ReadRequest { channel: Some(group("team")), first: 0, last: 0, limit: 9, newest: false };
+    let ben = Of::Conversation(pb::ConversationKey { uid: "ben".into(), channel: Some(group("team")) });
+    // The second message was edited once by the old release. Each round edits it again.
+    for (version, raise_after, stored) in [(1, 3600, pb::MessageChange::Unspecified), (2, 0, pb::MessageChange::BackendEdit)] {
+        let node =
+            Node::open_with(folder.path(), &Config { raise_after: Duration::from_secs(raise_after), ..grown.clone() }).await.unwrap();
+        let features = if raise_after == 0 { features::CHANGES } else { features::EDITS };
+        wk_testkit::until("the features", async || Ok((node.features() == features).then_some(()))).await.unwrap();
+        let mut client = Client::connect(&node.socket).await;
+        let (payload, change) = ((&b"again"[..]).into(), pb::MessageChange::BackendEdit.into());
+        let edit = pb::EditRequest {
+            channel: Some(group("team")),
+            message_seq: 2,
+            expected_version: version,
+            payload,
+            change,
+            ..Default::default()
+        };
+        assert_eq!(client.edit(edit).await.unwrap().result(), pb::EditResult::Done);
+        let records = client.read(read.clone()).await.records;
+        let messages: Vec<_> =
+            Stored::read_all(&records).unwrap().iter().map(|one| (one.message.payload, one.edited.map(|last| last.change))).collect();
+        assert_eq!(messages, [(&b"one"[..], None), (b"again", Some(stored)), (b"three!", Some(pb::MessageChange::Unspecified))]);
+        let conversation = client.lookup(ben.clone()).await.conversation.unwrap();
+        assert_eq!((conversation.read, conversation.seen, conversation.joined), (2, None, 0));
+        drop(client);
+        node.close().await;
+    }
+}

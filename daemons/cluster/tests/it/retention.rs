@@ -153,12 +153,14 @@ async fn commands_go_without_the_streams_of_their_chat() {
     let save = pb::EventsChange { of: Some(of.clone()), events: Some(events), pieces: Vec::new() };
     let save = pb::Command { routing_id: "g".into(), change: Some(pb::command::Change::Events(save)) };
     // The time in id 1 makes the stream message look very old.
-    let stream = pb::StreamRow { channel: Some(group("g")), from_uid: "u1".into(), message_id: 1 };
+    let stream = pb::StreamRow { channel: Some(group("g")), from_uid: "u1".into(), message_id: 1, deleted: false };
     for command in [stream.put("no1"), save] {
         client.call(Op::Propose(pb::ProposeRequest { commands: vec![command] })).await.unwrap();
     }
     let mut revision = async || {
-        let Ok(ReplyResult::Events(reply)) = client.call(Op::Events(pb::EventsRequest { of: vec![of.clone()] })).await else {
+        let Ok(ReplyResult::Events(reply)) =
+            client.call(Op::Events(pb::EventsRequest { of: vec![of.clone()], public: false, values_max: None })).await
+        else {
             unreachable!()
         };
         reply.events[0].revision

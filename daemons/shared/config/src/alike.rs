@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use wk_types::hash::{fnv1a64, mix};
 
-use crate::events::NAMES;
+use crate::events::{DEFAULT_EVENTS, MSG_UPDATED};
 use crate::schema::{BeforeSend, Config};
 use crate::value::ITEM_END;
 
 /// Keys and whole sections that affect clients and backends.
 /// Nodes of different releases compare them by index, so add new entries at the end and never remove one.
-const ALIKE: [&str; 52] = [
+const ALIKE: [&str; 54] = [
     "tokenAuthOn",
     "managerToken",
     "managerUID",
@@ -64,6 +64,8 @@ const ALIKE: [&str; 52] = [
     "clients.deny",
     "clients.editFor",
     "clients.secret",
+    "channel.streamTimeout",
+    "allowedOrigins",
 ];
 
 /// Default of `webhook.replayFor` when `webhook.endpoints` is not empty.
@@ -93,7 +95,8 @@ impl Config {
         }
         webhook.endpoints.sort_by(|a, b| a.name.cmp(&b.name));
         for events in webhook.endpoints.iter_mut().map(|endpoint| &mut endpoint.events).chain([&mut webhook.focus_events]) {
-            if NAMES.iter().all(|name| events.iter().any(|event| event == name)) {
+            let has = |name: &str| events.iter().any(|event| event == name);
+            if DEFAULT_EVENTS.into_iter().all(has) && !has(MSG_UPDATED) {
                 events.clear();
             }
         }

@@ -70,7 +70,11 @@ pub(crate) fn check(config: &Config, given: &Given, problems: &mut Vec<Problem>,
     }
     let secrets = &config.clients.secret;
     if secrets.len() > 2 || secrets.iter().any(|secret| secret.expose().len() < SIGNING_BYTES_MIN) {
-        refuse("clients.secret", "***".into(), "one or two texts of 32 characters or more, as `openssl rand -hex 32` makes them");
+        refuse(
+            "clients.secret",
+            "***".into(),
+            "one or two texts of 32 characters or more without spaces or commas, as `openssl rand -hex 32` makes them",
+        );
     }
     if secrets.iter().any(|secret| secret.expose() == config.jwt.secret.expose()) {
         refuse(

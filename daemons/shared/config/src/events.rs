@@ -8,8 +8,12 @@ pub const MSG_NOTIFY: &str = "msg.notify";
 pub const MSG_OFFLINE: &str = "msg.offline";
 /// A connection of a user was opened or closed.
 pub const USER_ONLINE_STATUS: &str = "user.onlinestatus";
+/// A stored message was edited or deleted, or its stream has ended.
+pub const MSG_UPDATED: &str = "msg.updated";
 /// Names of all events.
-pub const NAMES: [&str; 3] = [MSG_NOTIFY, MSG_OFFLINE, USER_ONLINE_STATUS];
+pub const NAMES: [&str; 4] = [MSG_NOTIFY, MSG_OFFLINE, USER_ONLINE_STATUS, MSG_UPDATED];
+/// Events of an endpoint that names none.
+pub const DEFAULT_EVENTS: [&str; 3] = [MSG_NOTIFY, MSG_OFFLINE, USER_ONLINE_STATUS];
 
 /// Name of the endpoint for `webhook.httpAddr` and `webhook.grpcAddr`.
 pub const DEFAULT_ENDPOINT: &str = "default";
@@ -36,7 +40,7 @@ impl Endpoint {
 }
 
 fn focused(events: &[String], event: &str) -> bool {
-    events.is_empty() || events.iter().any(|focused| focused == event)
+    if events.is_empty() { DEFAULT_EVENTS.contains(&event) } else { events.iter().any(|focused| focused == event) }
 }
 
 #[cfg(test)]

@@ -89,6 +89,9 @@ section! {
         token_auth_on: bool = false, "tokenAuthOn";
         /// If set, it is required as the header `token` on the API, for the manager login, and as CONNECT token of the manager uid.
         manager_token: Secret = Secret::default(), "managerToken";
+        /// Origins of web pages that may call the API while there is no `managerToken`, such as `https://app.example.com`; `*`: all. Default: only pages
+        /// of this machine.
+        allowed_origins: Vec<String> = Vec::new(), "allowedOrigins";
         /// Uid of the manager account.
         manager_uid: String = "____manager".into(), "managerUID";
         /// True: allow lists are not checked for person channels. Default true.
@@ -275,6 +278,8 @@ section! {
     Channel {
         /// Above this number of receivers, `to_uids` is compressed in webhooks; 0: never.
         subscriber_compress_of_count: u32 = 0, "subscriberCompressOfCount";
+        /// The node ends a stream that has had no event for this long, so that phones get its text; 0: never. Default 10m.
+        stream_timeout: Duration = s(600), "streamTimeout", s(0)..=h(24);
         /// No effect. In the original: channel of commands for online users.
         online_cmd_channel_id: String = "systemcmdonline".into(), "onlineCmdChannelId";
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use wk_link::record::Stored;
 use wk_proto::cluster::v1 as pb;
 
 use crate::queue::Batch;
@@ -11,10 +12,14 @@ use crate::queue::Batch;
 /// Receives the messages of the journal.
 #[tonic::async_trait]
 pub trait Consumer: Send + Sync + 'static {
-    /// True when this consumer wants the messages of this channel.
-    fn wants(&self, channel: &pb::ChannelRef) -> bool {
-        let _ = channel;
-        true
+    /// True when this consumer wants the messages of this entry, whose `records` may be missing. The default is all new messages, and no changes.
+    fn wants(&self, entry: &pb::JournalEntry) -> bool {
+        entry.change() == pb::MessageChange::Unspecified
+    }
+
+    /// True when [`Self::wants`] accepts some changes. Otherwise they are not read.
+    fn wants_changes(&self) -> bool {
+        false
     }
 
     /// Returns the messages of an entry, in order. `None`: the entry cannot be read. It is skipped and counted.
@@ -28,6 +33,11 @@ pub trait Consumer: Send + Sync + 'static {
     /// # Cancel safety
     /// The call may be dropped at shutdown. Then the next run of the process sends the messages again.
     async fn take(&self, batch: &Batch<'_>) -> Result<(), Failure>;
+
+    /// Adapts the dead letter of a message before it is stored.
+    fn adapt_letter(&self, message: &Message, letter: &mut pb::DeadLetter) {
+        let _ = (message, letter);
+    }
 
     /// Called when messages will not be sent any more, because they became dead letters. `messages` is their number.
     fn gave_up(&self, messages: u64) {
@@ -44,12 +54,25 @@ pub struct Message {
     pub seq: u64,
     /// Message id.
     pub id: i64,
-    /// Time at which the message was stored. Unit: s since 1970.
+    /// Number of edits that `body` includes.
+    pub version: u32,
+    /// What has happened to the message. Unspecified: it is new.
+    pub change: pb::MessageChange,
+    /// Time at which the message was stored, or changed. Unit: s since 1970.
     pub timestamp_s: i64,
     /// The consumer uses lanes to keep messages apart: all messages of a batch have the same lane.
     pub lane: u8,
     /// Data for the consumer, in a format of its own.
     pub body: Bytes,
+}
+
+impl Message {
+    /// Creates the message for one record of an entry. `channel` is that of the entry.
+    pub fn new(entry: &pb::JournalEntry, channel: &Arc<pb::ChannelRef>, stored: &Stored<'_>, lane: u8, body: Bytes) -> Self {
+        let (channel, change) = (Arc::clone(channel), entry.change());
+        let timestamp_s = if change == pb::MessageChange::Unspecified { stored.timestamp_s } else { entry.timestamp };
+        Self { channel, seq: stored.message_seq, id: stored.message.message_id, version: stored.version(), change, timestamp_s, lane, body }
+    }
 }
 
 /// Kind of failure. Except after [`Trouble::Away`], a batch of several messages is retried in smaller batches.

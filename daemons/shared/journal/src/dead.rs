@@ -19,6 +19,11 @@ pub trait Letters: Send + Sync + 'static {
     async fn remove(&self, keys: &[pb::DeadKey]) -> Result<(), CallError>;
     /// Returns messages of a channel.
     async fn find(&self, request: pb::FindRequest) -> Result<pb::FindReply, CallError>;
+
+    /// Compares copies of messages with the stored ones, see [`ClusterData::current`].
+    async fn current(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
+        Ok(vec![pb::Current::default(); copies.len()])
+    }
 }
 
 #[tonic::async_trait]
@@ -38,6 +43,10 @@ impl Letters for ClusterData {
     async fn find(&self, request: pb::FindRequest) -> Result<pb::FindReply, CallError> {
         self.find(request).await
     }
+
+    async fn current(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
+        self.current(copies).await
+    }
 }
 
 /// Result of sending a letter again.
@@ -45,7 +54,7 @@ impl Letters for ClusterData {
 pub enum Sent {
     /// The consumer accepted it.
     Taken,
-    /// The message has been deleted.
+    /// The message has been deleted, or all receivers of a `msg.offline` have read it.
     Gone,
     /// The consumer refused it, for this reason.
     Refused(String),

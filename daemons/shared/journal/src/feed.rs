@@ -22,8 +22,10 @@ use crate::seek;
 use crate::suspect::Requests;
 use crate::trial::{Next, Trial};
 use alone::Held;
+use refresh::Epoch;
 
 mod alone;
+mod refresh;
 
 static FAILURES: RateLimited = RateLimited::every(Duration::from_secs(5));
 
@@ -57,6 +59,9 @@ pub(crate) struct Feed {
     /// Time at which messages were last skipped because a disk was short of space.
     relieved_at: Option<Instant>,
     place: Place,
+    epoch: Epoch,
+    /// The last batch has left messages of other lanes behind, which have waited long enough.
+    is_overdue: bool,
 }
 
 impl Feed {
@@ -78,17 +83,20 @@ impl Feed {
             passed: None,
             relieved_at: None,
             place: Place { after, ..Place::default() },
+            epoch: Epoch::default(),
+            is_overdue: false,
         }
     }
 
     pub(crate) async fn run(mut self) {
         self.tell();
         while !self.stop.is_cancelled() && !self.is_done() {
-            let is_ready = self.queue.free() >= self.trial.size() || self.due().is_some();
+            let is_ready = std::mem::take(&mut self.is_overdue) || self.queue.free() >= self.trial.size() || self.due().is_some();
             if self.resume_at.is_some() || !is_ready {
                 self.fill().await;
             }
             self.hand_over().await;
+            self.skip_deleted();
             self.tell();
         }
         self.pending(-count(self.queue.messages()));
@@ -129,8 +137,10 @@ impl Feed {
             after: self.after,
             limit: ENTRIES_MAX,
             wait_ms: u64::try_from(long_poll.as_millis()).unwrap_or(0).max(1),
+            changes: self.parts.consumer.wants_changes(),
             ..pb::JournalRequest::default()
         };
+        let epoch = self.epoch.now(self.parts.journal());
         // Cancel-safe: an abandoned read has no effect.
         let reply = tokio::select! {
             () = self.stop.cancelled() => return,
@@ -138,7 +148,7 @@ impl Feed {
         };
         match reply {
             Ok(reply) => {
-                self.take(&reply);
+                self.take(&reply, epoch);
                 self.after = self.after.max(reply.upto);
             }
             Err(err) => {
@@ -148,17 +158,17 @@ impl Feed {
         }
     }
 
-    fn take(&mut self, reply: &pb::JournalReply) {
+    fn take(&mut self, reply: &pb::JournalReply, epoch: u64) {
         let before = self.queue.messages();
         for entry in reply.entries.iter().filter(|entry| self.upto.is_none_or(|upto| entry.index <= upto)) {
-            let wanted = entry.channel.as_ref().is_none_or(|channel| self.parts.consumer.wants(channel));
+            let wanted = entry.channel.is_none() || self.parts.consumer.wants(entry);
             let messages = if wanted { self.parts.consumer.messages(entry) } else { Some(Vec::new()) };
             if messages.is_none() {
                 tracing::error!(group = self.group, index = entry.index, "journal entry cannot be read and is passed over");
                 self.parts.terms.meters.unreadable.inc();
             }
             let held = entry.channel.as_ref().is_some_and(|channel| self.held.iter().any(|held| *held.channel == *channel));
-            self.queue.push(entry.index, messages.unwrap_or_default(), held);
+            self.queue.push(entry.index, messages.unwrap_or_default(), held, epoch);
         }
         self.pending(count(self.queue.messages() - before));
         let upto = self.queue.skip_empty();
@@ -186,18 +196,22 @@ impl Feed {
         if let Some(at) = self.due() {
             return self.try_again(at).await;
         }
+        if !self.refresh_batch().await {
+            return;
+        }
         let Some(batch) = self.queue.batch(self.trial.size(), self.parts.terms.pace.bytes) else { return };
-        let size = batch.size();
         let last_s = batch.messages.last().map_or(0, |message| message.timestamp_s);
         let began = Instant::now();
-        match self.offer(&batch).await {
+        let (outcome, Batch { places, has_other_lanes, .. }) = (self.offer(&batch).await, batch);
+        match outcome {
             None => {}
             Some(Ok(())) => {
-                self.trial.done(size.messages, began.elapsed());
-                let upto = self.queue.taken(size);
-                self.took(size.messages, last_s, upto);
+                self.trial.done(places.len(), began.elapsed());
+                self.is_overdue = has_other_lanes;
+                let upto = self.queue.taken(&places);
+                self.took(places.len(), last_s, upto);
             }
-            Some(Err((failure, requests))) => self.failed(size.messages, &failure, requests).await,
+            Some(Err((failure, requests))) => self.failed(places.len(), &failure, requests).await,
         }
     }
 
@@ -232,7 +246,8 @@ impl Feed {
         }
     }
 
-    fn report(&self, messages: usize, failure: &Failure) {
+    fn report(&mut self, messages: usize, failure: &Failure) {
+        self.epoch.advance();
         if let Some(suppressed) = FAILURES.pass() {
             let (consumer, reason) = (&*self.parts.name, &failure.reason);
             tracing::warn!(consumer, group = self.group, messages, reason, suppressed, "messages were not taken");

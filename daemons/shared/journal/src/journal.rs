@@ -15,6 +15,16 @@ pub trait Journal: Send + Sync + 'static {
     async fn load(&self, consumer: &str) -> Result<pb::LoadCursorsReply, CallError>;
     /// Stores a dead letter.
     async fn put_dead(&self, letter: pb::DeadLetter) -> Result<(), CallError>;
+    /// Time of the last edit or removal of any message, see [`ClusterData::changed_ms`].
+    fn changed_ms(&self) -> i64 {
+        0
+    }
+
+    /// Compares copies of messages with the stored ones, see [`ClusterData::current`].
+    async fn current(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
+        Ok(vec![pb::Current::default(); copies.len()])
+    }
+
     /// System time. Unit: ms since 1970.
     fn now_ms(&self) -> i64 {
         unix_ms()
@@ -41,6 +51,14 @@ impl Journal for ClusterData {
 
     async fn put_dead(&self, letter: pb::DeadLetter) -> Result<(), CallError> {
         self.put_dead(vec![letter]).await
+    }
+
+    fn changed_ms(&self) -> i64 {
+        self.changed_ms()
+    }
+
+    async fn current(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
+        self.current(copies).await
     }
 
     fn disk_is_short(&self) -> bool {

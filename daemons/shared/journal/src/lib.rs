@@ -1,6 +1,6 @@
 //! Sends the messages of the journal to consumers in commit order, with durable cursors.
 //!
-//! The journal has a row for each log entry with messages (`docs/links-and-moves.md` §3). A [`Consumer`] takes them in batches. Each consumer has a
+//! The journal has a row for each log entry that stores or changes messages (`docs/links-and-moves.md` §3). A [`Consumer`] takes them in batches. Each consumer has a
 //! name, and a cursor of its own in each group of channels, so consumers do not wait for each other.
 //!
 //! Parts
@@ -18,6 +18,7 @@
 //! - Groups do not wait for each other: each has its own task. Within a group, a failing message blocks only its own channel, as long as others are
 //!   taken.
 //! - The journal keeps nothing for a consumer that was removed.
+//! - A message is sent as it is stored at that moment, also after it has waited. A change never overtakes its message.
 //!
 //! Not included: the format of entries, and the destinations of messages.
 

@@ -4,7 +4,7 @@
 
 use std::collections::{HashSet, VecDeque};
 
-use wk_proto::cluster::v1::ChannelRef;
+use wk_proto::cluster::v1::{ChannelRef, MessageChange};
 
 use crate::consumer::Message;
 
@@ -19,6 +19,8 @@ struct Item {
     message: Option<Message>,
     /// True when the channel of the message is held.
     held: bool,
+    /// Epoch of the feed in which the message was known to be current.
+    epoch: u64,
 }
 
 /// Messages that are sent together.
@@ -28,31 +30,22 @@ pub struct Batch<'a> {
     pub messages: Vec<&'a Message>,
     /// True: send the batch over a separate connection, because its only message has already failed in a batch of its own.
     pub apart: bool,
-    /// Number of queue items that the batch covers, including held ones between its messages.
-    items: usize,
+    /// Positions of the messages in the queue.
+    pub(crate) places: Vec<usize>,
+    /// True when the batch has left out earlier or later messages because they belong to another lane.
+    pub(crate) has_other_lanes: bool,
 }
 
 impl<'a> Batch<'a> {
     /// Creates a batch of these messages.
     pub fn of(messages: &'a [Message]) -> Self {
-        Self { messages: messages.iter().collect(), apart: false, items: messages.len() }
+        Self { messages: messages.iter().collect(), apart: false, places: (0..messages.len()).collect(), has_other_lanes: false }
     }
 
     /// Lane of the messages.
     pub fn lane(&self) -> u8 {
         self.messages.first().map_or(0, |message| message.lane)
     }
-
-    pub(crate) fn size(&self) -> Size {
-        Size { messages: self.messages.len(), items: self.items }
-    }
-}
-
-/// Part of the queue that a batch covers.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Size {
-    pub(crate) messages: usize,
-    items: usize,
 }
 
 /// Messages of one group in commit order.
@@ -92,7 +85,7 @@ impl Queue {
     }
 
     /// Adds an entry with the messages that its consumer wants. Entries of several channels may have the same index.
-    pub(crate) fn push(&mut self, index: u64, messages: Vec<Message>, held: bool) {
+    pub(crate) fn push(&mut self, index: u64, messages: Vec<Message>, held: bool, epoch: u64) {
         if let Some(before) = self.items.back_mut().filter(|item| item.index == index) {
             before.last = false;
         }
@@ -101,45 +94,66 @@ impl Queue {
             self.held += messages.len();
             self.held_bytes += messages.iter().map(|message| message.body.len()).sum::<usize>();
         }
-        self.items.extend(messages.into_iter().map(|message| Item { index, last: false, message: Some(message), held }));
+        self.items.extend(messages.into_iter().map(|message| Item { index, last: false, message: Some(message), held, epoch }));
         match self.items.back_mut() {
             Some(item) if item.index == index => item.last = true,
-            _ => self.items.push_back(Item { index, last: true, message: None, held: false }),
+            _ => self.items.push_back(Item { index, last: true, message: None, held: false, epoch }),
         }
     }
 
-    /// Returns the next batch: the longest run of messages of one lane within the limits. A single message may exceed the size limit. Held channels
-    /// are left out. `None`: there is nothing to send.
+    /// Returns the next batch: the oldest messages of one lane within the limits. A single message may exceed the size limit. Held channels are left
+    /// out, and so are messages behind one of their channel in another lane. `None`: there is nothing to send.
     pub(crate) fn batch(&self, messages_max: usize, bytes_max: usize) -> Option<Batch<'_>> {
         let lane = self.first_free()?.lane;
+        let capacity = messages_max.min(self.free());
+        let (mut messages, mut places, mut blocked) = (Vec::with_capacity(capacity), Vec::with_capacity(capacity), HashSet::new());
         // The sizes include brackets around the messages and commas between them.
-        let mut messages = Vec::with_capacity(messages_max.min(self.free()));
-        let mut items = 0;
         let mut bytes = 1;
-        for item in &self.items {
-            if let Some(message) = item.message.as_ref().filter(|_| !item.held) {
-                bytes += message.body.len() + 1;
-                let full = messages.len() >= messages_max || bytes > bytes_max;
-                if !messages.is_empty() && full || message.lane != lane {
-                    break;
-                }
-                messages.push(message);
+        for (at, item) in self.items.iter().enumerate().filter(|(_, item)| !item.held) {
+            let Some(message) = &item.message else { continue };
+            if !messages.is_empty() && (messages.len() >= messages_max || bytes + message.body.len() + 1 > bytes_max) {
+                break;
             }
-            items += 1;
+            if message.lane != lane {
+                blocked.insert(name(message));
+            } else if blocked.is_empty() || !blocked.contains(&name(message)) {
+                bytes += message.body.len() + 1;
+                messages.push(message);
+                places.push(at);
+            }
         }
-        Some(Batch { messages, apart: false, items })
+        Some(Batch { messages, apart: false, places, has_other_lanes: !blocked.is_empty() })
     }
 
-    /// Removes a batch that was taken. Returns the new cursor, if it moved.
-    pub(crate) fn taken(&mut self, size: Size) -> Option<u64> {
-        self.messages = self.messages.saturating_sub(size.messages);
-        if self.held == 0 {
-            return self.drop_front(size.items);
-        }
-        for item in self.items.iter_mut().take(size.items).filter(|item| !item.held) {
-            item.message = None;
-        }
+    /// Removes messages that were taken, or given up. Returns the new cursor, if it moved.
+    pub(crate) fn taken(&mut self, places: &[usize]) -> Option<u64> {
+        places.iter().for_each(|at| self.replace(*at, None));
         self.skip_empty()
+    }
+
+    /// Replaces or removes the message at a position. All positions stay valid.
+    pub(crate) fn replace(&mut self, at: usize, new: Option<Message>) {
+        let Some(item) = self.items.get_mut(at) else { return };
+        let Some(old) = item.message.take() else { return };
+        self.messages -= usize::from(new.is_none());
+        if item.held {
+            self.held -= usize::from(new.is_none());
+            self.held_bytes = self.held_bytes + new.as_ref().map_or(0, |new| new.body.len()) - old.body.len();
+        }
+        item.held &= new.is_some();
+        item.message = new;
+    }
+
+    /// Returns the message at a position if it was read before this epoch, so that it may be outdated.
+    pub(crate) fn outdated(&self, at: usize, epoch: u64) -> Option<&Message> {
+        self.items.get(at).filter(|item| item.epoch < epoch)?.message.as_ref()
+    }
+
+    /// Records that the message at a position was current in this epoch.
+    pub(crate) fn confirm(&mut self, at: usize, epoch: u64) {
+        if let Some(item) = self.items.get_mut(at) {
+            item.epoch = epoch;
+        }
     }
 
     /// Holds a channel, or releases it.
@@ -165,8 +179,8 @@ impl Queue {
     pub(crate) fn others(&self, lane: u8, most: usize, round: usize) -> Vec<usize> {
         let (mut seen, mut firsts) = (HashSet::new(), Vec::new());
         for (at, item) in self.items.iter().enumerate().filter(|(_, item)| !item.held) {
-            let Some(message) = item.message.as_ref().filter(|message| message.lane == lane) else { continue };
-            if seen.insert((&message.channel.id, message.channel.r#type)) {
+            let Some(message) = &item.message else { continue };
+            if seen.insert(name(message)) && message.lane == lane {
                 firsts.push(at);
             }
         }
@@ -174,10 +188,15 @@ impl Queue {
         firsts.iter().cycle().skip(skipped).take(most.min(firsts.len())).copied().collect()
     }
 
-    /// Like [`Self::others`], but ignores the order within channels and skips the position `but`.
+    /// Like [`Self::others`], but ignores the order within channels and skips the position `but`. A change still never overtakes its message.
     /// Returns two messages, which advance with each `round`, and the newest one, which may be accepted even if many older ones are refused.
     pub(crate) fn any(&self, lane: u8, but: Option<usize>, round: usize) -> Vec<usize> {
-        let is_meant = |(at, item): (usize, &Item)| (Some(at) != but && item.message.as_ref()?.lane == lane).then_some(at);
+        let mut seen = HashSet::new();
+        let is_meant = |(at, item): (usize, &Item)| {
+            let message = item.message.as_ref()?;
+            let is_first = seen.insert(message.id) || message.change == MessageChange::Unspecified;
+            (is_first && Some(at) != but && message.lane == lane).then_some(at)
+        };
         let all: Vec<usize> = self.items.iter().enumerate().filter_map(is_meant).collect();
         let next = all.iter().skip(2 * round % all.len().max(1)).take(2);
         next.chain(all.last()).copied().collect()
@@ -186,19 +205,7 @@ impl Queue {
     /// Creates a batch of one message.
     pub(crate) fn single(&self, at: usize, apart: bool) -> Option<Batch<'_>> {
         let message = self.items.get(at)?.message.as_ref()?;
-        Some(Batch { messages: vec![message], apart, items: 1 })
-    }
-
-    /// Removes a message that was taken out of order, or given up. Returns the new cursor, if it moved.
-    pub(crate) fn taken_early(&mut self, at: usize) -> Option<u64> {
-        let item = self.items.get_mut(at)?;
-        let message = item.message.take()?;
-        self.messages -= 1;
-        if std::mem::take(&mut item.held) {
-            self.held -= 1;
-            self.held_bytes -= message.body.len();
-        }
-        self.skip_empty()
+        Some(Batch { messages: vec![message], apart, places: vec![at], has_other_lanes: false })
     }
 
     /// Removes placeholders from the front. Returns the new cursor, if it moved.
@@ -231,18 +238,29 @@ impl Queue {
     }
 }
 
+/// Identifies the channel of a message.
+fn name(message: &Message) -> (&str, u32) {
+    (&message.channel.id, message.channel.r#type)
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-
-    use wk_proto::cluster::v1::ChannelRef;
 
     use super::*;
 
     fn messages(channel: &str, ids: &[i64]) -> Vec<Message> {
         let channel = Arc::new(ChannelRef { id: channel.into(), r#type: 2 });
-        let message =
-            |id: &i64| Message { channel: Arc::clone(&channel), seq: 1, id: *id, timestamp_s: 1, lane: 0, body: vec![0; 10].into() };
+        let message = |id: &i64| Message {
+            channel: Arc::clone(&channel),
+            seq: 1,
+            id: *id,
+            timestamp_s: 1,
+            lane: 0,
+            body: vec![0; 10].into(),
+            change: MessageChange::Unspecified,
+            version: 0,
+        };
         ids.iter().map(message).collect()
     }
 
@@ -250,20 +268,20 @@ mod tests {
     #[test]
     fn an_index_is_done_when_all_its_channels_are() {
         let mut queue = Queue::default();
-        queue.push(5, messages("a", &[1, 2]), false);
-        queue.push(5, messages("b", &[3]), false);
-        queue.push(5, Vec::new(), false);
-        queue.push(6, messages("a", &[4]), false);
-        let size = queue.batch(2, 100).map(|batch| batch.size()).expect("a batch");
-        assert_eq!(queue.taken(size), None);
-        let size = queue.batch(1, 100).map(|batch| batch.size()).expect("a batch");
-        assert_eq!(queue.taken(size), Some(5));
+        queue.push(5, messages("a", &[1, 2]), false, 0);
+        queue.push(5, messages("b", &[3]), false, 0);
+        queue.push(5, Vec::new(), false, 0);
+        queue.push(6, messages("a", &[4]), false, 0);
+        let places = queue.batch(2, 100).map(|batch| batch.places).expect("a batch");
+        assert_eq!(queue.taken(&places), None);
+        let places = queue.batch(1, 100).map(|batch| batch.places).expect("a batch");
+        assert_eq!(queue.taken(&places), Some(5));
     }
 
     #[test]
     fn a_batch_has_a_bound_of_bytes_but_for_one_message() {
         let mut queue = Queue::default();
-        queue.push(1, messages("a", &[1, 2, 3]), false);
+        queue.push(1, messages("a", &[1, 2, 3]), false, 0);
         let len = |bytes| queue.batch(9, bytes).map(|batch| batch.messages.len());
         // The size limit counts `[`, three messages of ten bytes, two commas and `]`.
         assert_eq!((len(5), len(23), len(33), len(34)), (Some(1), Some(2), Some(2), Some(3)));
@@ -272,7 +290,7 @@ mod tests {
     fn filled() -> Queue {
         let mut queue = Queue::default();
         for (index, (channel, ids)) in (1..).zip([("a", &[1, 2][..]), ("b", &[3, 4]), ("c", &[5]), ("a", &[6]), ("d", &[7])]) {
-            queue.push(index, messages(channel, ids), false);
+            queue.push(index, messages(channel, ids), false, 0);
         }
         queue
     }
@@ -298,20 +316,39 @@ mod tests {
         let mut queue = filled();
         let a = Arc::clone(&messages("a", &[1])[0].channel);
         queue.hold(&a, true);
-        queue.push(6, messages("b", &[8]), false);
-        queue.push(7, messages("a", &[9]), true);
+        queue.push(6, messages("b", &[8]), false, 0);
+        queue.push(7, messages("a", &[9]), true, 0);
         assert_eq!((queue.messages(), queue.free(), queue.held_bytes()), (9, 5, 40));
         let batch = queue.batch(9, 1_000).expect("a batch");
         assert_eq!(batch.messages.iter().map(|message| message.id).collect::<Vec<_>>(), [3, 4, 5, 7, 8]);
-        let size = batch.size();
-        assert_eq!((queue.taken(size), queue.free()), (None, 0), "the cursor waits");
+        let places = batch.places;
+        assert_eq!((queue.taken(&places), queue.free()), (None, 0), "the cursor waits");
         assert!(queue.batch(9, 1_000).is_none() && queue.items.len() <= 7, "{queue:?}");
         let first = queue.first_of(&a).expect("it waits");
-        assert_eq!((ids(&queue, [first]), queue.taken_early(first)), (vec![1], None));
+        assert_eq!((ids(&queue, [first]), queue.taken(&[first])), (vec![1], None));
         queue.hold(&a, false);
-        let rest = queue.batch(9, 1_000).map(|batch| (batch.messages.iter().map(|message| message.id).collect::<Vec<_>>(), batch.size()));
-        let (rest, size) = rest.expect("they go on");
+        let rest = queue.batch(9, 1_000).map(|batch| (batch.messages.iter().map(|message| message.id).collect::<Vec<_>>(), batch.places));
+        let (rest, places) = rest.expect("they go on");
         assert_eq!((rest, queue.held_bytes()), (vec![2, 6, 9], 0));
-        assert_eq!((queue.taken(size), queue.messages()), (Some(7), 0));
+        assert_eq!((queue.taken(&places), queue.messages()), (Some(7), 0));
+    }
+
+    #[test]
+    fn lanes_are_batched_across_channels_and_a_change_never_overtakes_its_message() {
+        let changes = |channel, ids| {
+            messages(channel, ids).into_iter().map(|new| Message { lane: 1, change: MessageChange::Delete, ..new }).collect()
+        };
+        let mut queue = Queue::default();
+        for (index, entry) in
+            (1..).zip([changes("a", &[1]), messages("b", &[2]), changes("b", &[2]), messages("a", &[3]), changes("c", &[4])])
+        {
+            queue.push(index, entry, false, 0);
+        }
+        assert_eq!((ids(&queue, queue.others(1, 9, 0)), ids(&queue, queue.any(1, None, 0))), (vec![1, 4], vec![1, 4, 4]));
+        let mut sent = Vec::new();
+        while let Some((lane, places)) = queue.batch(9, 1_000).map(|batch| (batch.lane(), batch.places)) {
+            sent.push((lane, ids(&queue, places.clone()), queue.taken(&places)));
+        }
+        assert_eq!(sent, [(1, vec![1, 4], Some(1)), (0, vec![2, 3], Some(2)), (1, vec![2], Some(5))]);
     }
 }

@@ -13,7 +13,7 @@ const NEAR_ENTRIES: u32 = 4;
 
 /// Creates a request for entries without their messages.
 pub(crate) fn bare(group: u32, after: u64, limit: u32) -> pb::JournalRequest {
-    pb::JournalRequest { group, after, limit, bare: true, ..pb::JournalRequest::default() }
+    pb::JournalRequest { group, after, limit, bare: true, changes: true, ..pb::JournalRequest::default() }
 }
 
 /// Returns the newest index between `after` and `upto` whose messages are older than `time_ms`, or `after` when there is none. Uses binary search.
@@ -75,8 +75,7 @@ pub(crate) async fn count(
     let mut span = Span::default();
     while after < upto && Instant::now() < until {
         let reply = journal.read(bare(group, after, BARE_ENTRIES_MAX)).await?;
-        let wanted =
-            |entry: &&pb::JournalEntry| entry.index <= upto && entry.channel.as_ref().is_some_and(|channel| consumer.wants(channel));
+        let wanted = |entry: &&pb::JournalEntry| entry.index <= upto && entry.channel.is_some() && consumer.wants(entry);
         for entry in reply.entries.iter().filter(wanted) {
             span.messages += u64::from(entry.count);
             span.last_s = entry.timestamp;

@@ -195,6 +195,8 @@ impl Consumer for Sink {
             timestamp_s: entry.timestamp,
             lane,
             body: vec![*id].into(),
+            change: pb::MessageChange::Unspecified,
+            version: 0,
         };
         Some(entry.records.iter().map(message).collect())
     }
@@ -356,7 +358,7 @@ async fn lanes_never_share_a_batch() {
     let run = Run::start(journal, Arc::default(), 100).await;
     run.journal.saved(0, 3).await;
     let (_, sink) = run.end().await;
-    assert_eq!(*sink.taken.lock(), [(2, vec![1]), (11, vec![2, 3]), (2, vec![4])]);
+    assert_eq!(*sink.taken.lock(), [(2, vec![1, 4]), (11, vec![2, 3])]);
 }
 
 #[tokio::test(start_paused = true)]

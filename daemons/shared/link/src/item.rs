@@ -18,7 +18,7 @@ mod pull;
 pub use ask::{Answer, Ask, Device, SendHook, Verdict};
 pub use clock::on_our_clock;
 pub use conn::{Closed, Connack, Connect, Kick, Session, Subscription};
-pub use event::{EditNotice, Event, EventDone, EventOut, Refused};
+pub use event::{EditNotice, Event, EventDone, EventOut, MessagesDeleted, Refused};
 pub use frame::{FrameOut, Receipt};
 pub use message::{
     ApiSendack, ChannelSend, Deliver, DeviceSend, LongSendack, PersonRulesChanged, Receivers, RecvOut, Recvack, Send, Sendack,
@@ -119,6 +119,8 @@ kinds! {
     FrameOut = 34,
     /// Several [`Receipt`]s, gateway → push.
     Receipts = 35,
+    /// [`MessagesDeleted`], api → channel.
+    MessagesDeleted = 36,
 }
 
 /// Set of kinds that a peer understands.

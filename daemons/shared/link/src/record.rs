@@ -4,6 +4,7 @@
 //! time of storage), and in reads. Format version 1; golden vectors in `testdata/record/v1`.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use wk_proto::cluster::v1::MessageChange;
 use wk_types::{ChannelType, ConnId, MessageId, MessageSeq};
 
 use crate::body;
@@ -209,6 +210,11 @@ impl<'a> Stored<'a> {
         Ok(Self { message_seq, timestamp_s, message: Message::read(&mut r)?, edited: Edited::read(r.rest()) })
     }
 
+    /// Number of edits of the message.
+    pub fn version(&self) -> u32 {
+        self.edited.map_or(0, |edited| edited.version)
+    }
+
     /// Decodes all frames of a reply, in order.
     ///
     /// # Errors
@@ -252,10 +258,12 @@ pub struct Edited {
     pub time_ms: i64,
     /// Hash of the edit request, to recognise a repeated request.
     pub request: u64,
+    /// Who made the edit. Unspecified, and not encoded, for edits before feature level 7.
+    pub change: MessageChange,
 }
 
-/// Size of an encoded [`Edited`]. Unit: bytes.
-pub const EDITED_BYTES: usize = 4 + 8 + 8;
+/// Maximum size of an encoded [`Edited`]. Unit: bytes.
+pub const EDITED_BYTES: usize = 4 + 8 + 8 + 1;
 
 impl Edited {
     /// Appends the edit. `out` must already contain the encoded message and the hash of its original payload.
@@ -263,12 +271,26 @@ impl Edited {
         out.put_u32_le(self.version);
         out.put_i64_le(self.time_ms);
         out.put_u64_le(self.request);
+        if self.change != MessageChange::Unspecified {
+            Body::encode(&self.change, out);
+        }
     }
 
     /// Decodes the last edit from the bytes that follow an encoded message. `None`: the message was not edited.
     pub fn read(behind: &[u8]) -> Option<Self> {
         let mut r = Reader::new(behind.get(SENT_BYTES..)?);
-        Some(Self { version: r.u32("version").ok()?, time_ms: r.i64("time").ok()?, request: r.u64("request").ok()? })
+        let (version, time_ms, request) = (r.u32("version").ok()?, r.i64("time").ok()?, r.u64("request").ok()?);
+        Some(Self { version, time_ms, request, change: Body::read(&mut r, "change").unwrap_or_default() })
+    }
+}
+
+impl Body<'_> for MessageChange {
+    fn encode(&self, out: &mut BytesMut) {
+        out.put_u8(*self as u8);
+    }
+
+    fn read(r: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError> {
+        Self::try_from(i32::from(r.u8(field)?)).map_err(|_| DecodeError::Range(field))
     }
 }
 
@@ -358,17 +380,21 @@ mod tests {
     #[test]
     fn an_edited_message_remembers_what_was_sent_and_its_last_edit() {
         let (message, sent) = (sample(b"ho"), wk_types::hash::hash_payload(b"hi"));
-        let edit = Edited { version: 2, time_ms: 1_789_300_800_000, request: 9 };
+        let edit = Edited { version: 2, time_ms: 1_789_300_800_000, request: 9, change: MessageChange::Unspecified };
         let mut edited = BytesMut::from(&encode_changed(&message, Some(sent))[..]);
         assert_eq!(Edited::read(&edited[message.encoded_len()..]), None, "a hook is no editor");
         edit.encode(&mut edited);
-        assert_eq!(edited.len(), message.encoded_len() + SENT_BYTES + EDITED_BYTES);
+        assert_eq!(edited.len(), message.encoded_len() + SENT_BYTES + EDITED_BYTES - 1);
         assert_eq!((Message::decode(&edited), sent_payload(&message, &edited)), (Ok(message), Some(sent)));
         let (row, mut reply) = (encode_row(0x0102, &edited), BytesMut::new());
         Stored::encode_from_row(&mut reply, 4, &row);
         assert_eq!(Stored::read_all(&reply), Ok(vec![Stored { message_seq: 4, timestamp_s: 0x0102, message, edited: Some(edit) }]));
         let hex: String = row.iter().map(|b| format!("{b:02x}")).collect();
         assert_eq!(hex, include_str!("../testdata/record/v1/edited.hex").trim());
+        let (with_editor, mut tail) = (Edited { change: MessageChange::BackendEdit, ..edit }, BytesMut::from(&[0; SENT_BYTES][..]));
+        with_editor.encode(&mut tail);
+        assert_eq!(tail[SENT_BYTES..], [&edited[message.encoded_len() + SENT_BYTES..], &[2]].concat(), "the editor is one more byte");
+        assert_eq!(Edited::read(&tail), Some(with_editor));
     }
 
     #[test]

@@ -15,7 +15,7 @@ mod pending;
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -132,6 +132,8 @@ struct Shared {
     disk_short: AtomicBool,
     /// See [`ClusterData::content_epoch`].
     content_epoch: AtomicU64,
+    /// See [`ClusterData::changed_ms`].
+    changed_ms: AtomicI64,
 }
 
 /// Open requests and the sender to the current stream. They change together, so that no request is given to a stream that has ended.
@@ -153,6 +155,7 @@ impl ClusterData {
             features: AtomicU32::new(0),
             disk_short: AtomicBool::new(false),
             content_epoch: AtomicU64::new(0),
+            changed_ms: AtomicI64::new(0),
         });
         let task = tokio::spawn(driver::run(table, Arc::clone(&shared)));
         Self { shared, _driver: Arc::new(DriverGuard(task)) }
@@ -208,6 +211,12 @@ impl ClusterData {
     /// Returns a counter that increases with each restore of a backup, which may bring back older texts of messages. 0: no restore, or no reply yet.
     pub fn content_epoch(&self) -> u64 {
         self.shared.content_epoch.load(Ordering::Relaxed)
+    }
+
+    /// Time of the last edit or removal of any message, according to the last reply. While it stays the same, copies of messages need no check with
+    /// [`Self::current`]. Unit: ms since 1970.
+    pub fn changed_ms(&self) -> i64 {
+        self.shared.changed_ms.load(Ordering::Relaxed)
     }
 
     /// Number of open requests: `0..=`[`CALLS_IN_FLIGHT_MAX`].

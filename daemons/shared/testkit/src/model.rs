@@ -20,6 +20,7 @@ struct Message {
 /// Position of a user in a channel. All numbers are sequences.
 #[derive(Debug, Clone, Copy, Default)]
 struct Position {
+    member: bool,
     /// The user has a conversation.
     chat: bool,
     /// The user gets commands.
@@ -84,13 +85,15 @@ impl Model {
         self.logs.entry(log.clone()).or_default().push(Message { from: from.to_owned(), time: self.clock, deleted: false });
     }
 
-    /// Adds a member, or adds it again. Older messages count as read, and a deleted conversation is shown again.
+    /// Adds a member, or adds it again. Older messages count as read. A new member's deleted conversation is shown again.
     pub fn join(&mut self, uid: &str, channel: &ChannelKey) {
         let (last, command) = (self.last(channel), self.last(&Self::command_log(channel)));
         let position = self.positions.entry((uid.to_owned(), channel.clone())).or_default();
         position.chat = true;
         position.read = position.read.max(last);
-        position.deleted = 0;
+        if !std::mem::replace(&mut position.member, true) {
+            position.deleted = 0;
+        }
         if !position.command {
             (position.command, position.commands) = (true, command);
         }

@@ -1,6 +1,6 @@
-//! JSON Web Tokens (RFC 7515, 7519), always signed with HMAC-SHA-256. They are implemented here with `ring`, which TLS needs anyway.
+//! JSON Web Tokens (RFC 7515, 7519), signed with HMAC. They are implemented here with `ring`, which TLS needs anyway.
 //!
-//! [`sign`] and [`read`] work with any claims. [`Keys`] checks the tokens with which users log in.
+//! [`sign`] and [`read`] work with any claims, and only with HS256. [`Keys`] checks the tokens with which users log in.
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
@@ -12,7 +12,7 @@ use ring::hmac::{self, Key};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use users::{Keys, Login};
+pub use users::{Keys, Login, Refusal};
 
 #[derive(Deserialize)]
 struct Head {
@@ -28,6 +28,28 @@ pub enum TokenError {
     /// Signed with another key, expired, or damaged.
     #[error("Invalid token")]
     Invalid,
+}
+
+/// A token that was split, but not verified.
+struct Parts<'a> {
+    algorithm: String,
+    /// The claims, still encoded.
+    claims: &'a str,
+    signed: &'a str,
+    signature: Vec<u8>,
+}
+
+impl<'a> Parts<'a> {
+    fn of(token: &'a str) -> Result<Self, TokenError> {
+        let (signed, signature) = token.rsplit_once('.').ok_or(TokenError::Segments)?;
+        let (head, claims) = signed.split_once('.').filter(|(_, rest)| !rest.contains('.')).ok_or(TokenError::Segments)?;
+        let signature = BASE64.decode(signature).map_err(|_| TokenError::Invalid)?;
+        Ok(Self { algorithm: decode::<Head>(head).ok_or(TokenError::Invalid)?.alg, claims, signed, signature })
+    }
+
+    fn is_signed_with(&self, key: &Key) -> bool {
+        hmac::verify(key, self.signed.as_bytes(), &self.signature).is_ok()
+    }
 }
 
 fn encode(value: &impl Serialize) -> String {
@@ -51,14 +73,11 @@ pub fn sign(key: &Key, claims: &impl Serialize) -> String {
 /// # Errors
 /// The text is not a token, was signed with another key, or has claims that cannot be deserialized as `T`.
 pub fn read<T: DeserializeOwned>(key: &Key, token: &str) -> Result<T, TokenError> {
-    let (signed, signature) = token.rsplit_once('.').ok_or(TokenError::Segments)?;
-    let (head, claims) = signed.split_once('.').filter(|(_, rest)| !rest.contains('.')).ok_or(TokenError::Segments)?;
-    let signature = BASE64.decode(signature).map_err(|_| TokenError::Invalid)?;
-    let ours = decode::<Head>(head).is_some_and(|head| head.alg == "HS256");
-    if !ours || hmac::verify(key, signed.as_bytes(), &signature).is_err() {
+    let parts = Parts::of(token)?;
+    if parts.algorithm != "HS256" || !parts.is_signed_with(key) {
         return Err(TokenError::Invalid);
     }
-    decode(claims).ok_or(TokenError::Invalid)
+    decode(parts.claims).ok_or(TokenError::Invalid)
 }
 
 #[cfg(test)]

@@ -1,18 +1,31 @@
 //! Tokens with which users log in. A backend signs them with `clients.secret`, so the node does not have to store them
 //! (`docs/protocol/client.md` §8.3).
 
-use ring::hmac::{HMAC_SHA256, Key};
+use std::time::Duration;
+
+use ring::hmac::{Algorithm, HMAC_SHA256, HMAC_SHA384, HMAC_SHA512, Key};
 use serde::Deserialize;
+use serde_json::Value;
+use wk_telemetry::RateLimited;
 use wk_types::{DeviceFlag, DeviceLevel, SYSTEM_UID};
 
-use crate::read;
+use crate::{Parts, decode};
 
 /// Maximum length of a token. It limits the CPU time that an unauthenticated client can make the node spend. Unit: bytes.
 const TOKEN_BYTES_MAX: usize = 4 << 10;
+/// Time by which `nbf` may be ahead of the node's clock. Unit: ms.
+const NBF_TOLERANCE_MS: i64 = 60_000;
+/// Largest `iat` or `nbf` that is read as seconds, in the year 5138.
+const SECONDS_MAX: f64 = 1e11;
+/// Period of each warning in the log.
+const WARN_EVERY: Duration = Duration::from_secs(10);
+
+/// Values of `alg`, in the order of the keys of one secret.
+const ALGORITHMS: [(&str, Algorithm); 3] = [("HS256", HMAC_SHA256), ("HS384", HMAC_SHA384), ("HS512", HMAC_SHA512)];
 
 /// Keys of the backend. By default there are none, and no token is valid.
 #[derive(Debug, Clone, Default)]
-pub struct Keys(Vec<Key>);
+pub struct Keys(Vec<[Key; 3]>);
 
 /// Login for which a token is checked.
 #[derive(Debug, Clone, Copy)]
@@ -21,31 +34,74 @@ pub struct Login<'a> {
     pub uid: &'a str,
     /// Device class of the login.
     pub flag: DeviceFlag,
-    /// Time of the last `/user/device_quit` for this user and device class; 0: there was none. Unit: ms since 1970.
+    /// Time of the last sign-out of this user and device class; 0: there was none. Unit: ms since 1970.
     pub quit_ms: i64,
     /// Current time. Unit: ms since 1970.
     pub now_ms: i64,
 }
 
-/// Claims of a token. Other claims are ignored. Times are seconds since 1970. They are `f64`, because some libraries write fractions of a second.
-#[derive(Deserialize)]
+/// Cause for which a signed token is refused. The text is for the developer of the backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the error texts describe the variants")]
+pub enum Refusal {
+    #[error("the token is not a JSON Web Token of at most 4 KiB")]
+    Malformed,
+    #[error("alg is not HS256, HS384 or HS512")]
+    Algorithm,
+    #[error("the signature does not match clients.secret: sign with the text of the secret, not decoded from base64 or hex")]
+    Signature,
+    #[error("sub is not the uid of this login")]
+    Subject,
+    #[error("no token is valid for the system account")]
+    SystemAccount,
+    #[error("flag is missing or is not a number from 0 to 255")]
+    FlagType,
+    #[error("flag is not the deviceFlag of this login")]
+    Flag,
+    #[error("level is not a number from 0 to 255")]
+    LevelType,
+    #[error("exp is missing or is not a number")]
+    ExpiryType,
+    #[error("the token has expired (exp)")]
+    Expired,
+    #[error("the token is not valid yet: nbf is more than 60 s ahead of the node's clock")]
+    NotYetValid,
+    #[error("iat is not a number")]
+    IssueType,
+    #[error("the user was signed out or erased after the token was issued (iat), or the token has no iat")]
+    SignedOut,
+}
+
+impl Refusal {
+    /// Writes the cause to the log. Each cause has its own rate limit, so that a frequent one does not hide the others.
+    pub fn log(self, uid: &str) {
+        const CAUSES: usize = Refusal::SignedOut as usize + 1;
+        static LIMITS: [RateLimited; CAUSES] = [const { RateLimited::every(WARN_EVERY) }; CAUSES];
+        if let Some(suppressed) = LIMITS[self as usize].pass() {
+            tracing::warn!(uid, cause = %self, suppressed, "a signed token was refused");
+        }
+    }
+}
+
+/// Claims of a token. Others are ignored. Their types are checked one by one, so that a refusal can name the claim.
+#[derive(Default, Deserialize)]
+#[serde(default)]
 struct Claims {
-    sub: String,
-    exp: f64,
-    #[serde(default)]
-    iat: f64,
+    sub: Value,
+    exp: Value,
+    iat: Value,
+    nbf: Value,
     /// Device class for which the token is valid. It is required. Otherwise a client that was logged out by `/user/device_quit` could reuse its token
     /// with another device class.
-    flag: u8,
-    #[serde(default)]
-    level: u8,
+    flag: Value,
+    level: Value,
 }
 
 impl Keys {
     /// Creates the keys from `clients.secret`.
     #[must_use]
     pub fn new<'a>(secrets: impl IntoIterator<Item = &'a str>) -> Self {
-        Self(secrets.into_iter().map(|secret| Key::new(HMAC_SHA256, secret.as_bytes())).collect())
+        Self(secrets.into_iter().map(|secret| ALGORITHMS.map(|(_, algorithm)| Key::new(algorithm, secret.as_bytes()))).collect())
     }
 
     /// True if there is at least one key and `token` has the three parts of a JWT. The signature is not checked.
@@ -54,30 +110,68 @@ impl Keys {
         !self.0.is_empty() && token.matches('.').count() == 2
     }
 
-    /// Checks a token for this login, and returns the device level that it grants. `None`: the token is not valid for this login.
+    /// True if one of the keys has signed the token. Its claims are not checked.
     #[must_use]
-    pub fn level(&self, token: &str, login: &Login<'_>) -> Option<DeviceLevel> {
-        if token.len() > TOKEN_BYTES_MAX {
-            return None;
-        }
-        let claims = self.0.iter().find_map(|key| read::<Claims>(key, token).ok())?;
-        let is_at_or_after = |seconds: f64, ms: i64| seconds * 1000.0 >= ms as f64;
-        let holds = claims.sub == login.uid
-            // Never accept a token for the system account, which may write to everybody. A backend might sign one if it lets users choose their uids.
-            && login.uid != SYSTEM_UID
-            && claims.flag == login.flag.0
-            && is_at_or_after(claims.exp, login.now_ms.saturating_add(1))
-            && (login.quit_ms == 0 || is_at_or_after(claims.iat, login.quit_ms));
-        holds.then_some(if claims.level == DeviceLevel::MASTER.0 { DeviceLevel::MASTER } else { DeviceLevel::SLAVE })
+    pub fn has_signed(&self, token: &str) -> bool {
+        self.claims(token).is_ok()
     }
+
+    fn claims(&self, token: &str) -> Result<Claims, Refusal> {
+        let parts = (token.len() <= TOKEN_BYTES_MAX).then(|| Parts::of(token).ok()).flatten().ok_or(Refusal::Malformed)?;
+        let algorithm = ALGORITHMS.iter().position(|(name, _)| *name == parts.algorithm).ok_or(Refusal::Algorithm)?;
+        if !self.0.iter().any(|keys| parts.is_signed_with(&keys[algorithm])) {
+            return Err(Refusal::Signature);
+        }
+        decode(parts.claims).ok_or(Refusal::Malformed)
+    }
+
+    /// Checks a token for this login, and returns the device level that it grants.
+    ///
+    /// # Errors
+    /// The first cause for which the token is not valid for this login.
+    pub fn level(&self, token: &str, login: &Login<'_>) -> Result<DeviceLevel, Refusal> {
+        let Claims { sub, exp, iat, nbf, flag, level } = self.claims(token)?;
+        let require = |holds: bool, refusal| if holds { Ok(()) } else { Err(refusal) };
+        let byte = |claim: &Value| claim.as_u64().and_then(|number| u8::try_from(number).ok());
+        require(sub == login.uid || sub.as_number().is_some_and(|number| number.to_string() == login.uid), Refusal::Subject)?;
+        // The system account may write to everybody. A backend might sign a token for it if it lets users choose their uids.
+        require(login.uid != SYSTEM_UID, Refusal::SystemAccount)?;
+        require(byte(&flag).ok_or(Refusal::FlagType)? == login.flag.0, Refusal::Flag)?;
+        let level = if level.is_null() { 0 } else { byte(&level).ok_or(Refusal::LevelType)? };
+        // COMPAT: `exp` is always read as seconds. Libraries compute it from an `iat` in milliseconds, and such tokens would expire at once.
+        require(exp.as_f64().ok_or(Refusal::ExpiryType)? * 1000.0 >= login.now_ms.saturating_add(1) as f64, Refusal::Expired)?;
+        let latest_ms = login.now_ms.saturating_add(NBF_TOLERANCE_MS) as f64;
+        let not_before = nbf.as_f64().or_else(|| nbf.as_str()?.parse().ok());
+        require(not_before.is_none_or(|time| time_ms(time, login.uid) <= latest_ms), Refusal::NotYetValid)?;
+        let issued_ms = if iat.is_null() { 0.0 } else { time_ms(iat.as_f64().ok_or(Refusal::IssueType)?, login.uid) };
+        require(login.quit_ms == 0 || issued_ms >= login.quit_ms as f64, Refusal::SignedOut)?;
+        Ok(if level == DeviceLevel::MASTER.0 { DeviceLevel::MASTER } else { DeviceLevel::SLAVE })
+    }
+}
+
+/// Converts `iat` or `nbf` to ms since 1970. They should be seconds, but some backends write milliseconds or smaller units.
+fn time_ms(time: f64, uid: &str) -> f64 {
+    static WRONG_UNIT: RateLimited = RateLimited::every(WARN_EVERY);
+    if time <= SECONDS_MAX {
+        return time * 1000.0;
+    }
+    if let Some(suppressed) = WRONG_UNIT.pass() {
+        tracing::warn!(
+            uid,
+            suppressed,
+            "iat or nbf of a signed token is in milliseconds or smaller units: write seconds, or the token may never expire"
+        );
+    }
+    [time, time / 1e3].into_iter().find(|ms| *ms <= SECONDS_MAX * 1000.0).unwrap_or(time / 1e6)
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use base64::Engine as _;
+    use serde_json::json;
 
     use super::*;
-    use crate::sign;
+    use crate::{BASE64, encode, sign};
 
     const SECRET: &str = "0123456789abcdef0123456789abcdef";
     const ANN: Login<'_> = Login { uid: "ann", flag: DeviceFlag(1), quit_ms: 0, now_ms: 50_000 };
@@ -86,51 +180,76 @@ mod tests {
         sign(&Key::new(HMAC_SHA256, secret.as_bytes()), claims)
     }
 
+    /// Checks a valid token for [`ANN`] in which some claims are replaced.
+    fn with(changed: &Value, login: &Login<'_>) -> Result<DeviceLevel, Refusal> {
+        let mut claims = json!({"sub": "ann", "exp": 51, "flag": 1});
+        claims.as_object_mut().unwrap().extend(changed.as_object().unwrap().clone());
+        Keys::new(["another one, which is being replaced", SECRET]).level(&signed(SECRET, &claims), login)
+    }
+
     #[test]
     fn a_token_counts_for_its_user_device_and_time() {
-        let keys = Keys::new(["another one, which is being replaced", SECRET]);
-        let level = |claims: Value, login: &Login<'_>| keys.level(&signed(SECRET, &claims), login);
-        let (slave, master) = (Some(DeviceLevel::SLAVE), Some(DeviceLevel::MASTER));
-        assert_eq!(level(json!({"sub": "ann", "exp": 51, "flag": 1}), &ANN), slave);
-        assert_eq!(level(json!({"sub": "ann", "exp": 50.5, "iat": 1.5, "flag": 1, "level": 1, "name": "Ann"}), &ANN), master);
-        for claims in [
-            json!({"sub": "ben", "exp": 51, "flag": 1}),
-            json!({"exp": 51, "flag": 1}),
-            json!({"sub": "ann", "flag": 1}),
-            json!({"sub": "ann", "exp": 50, "flag": 1}),
-            json!({"sub": "ann", "exp": 51}),
-            json!({"sub": "ann", "exp": 51, "flag": 0}),
-            json!({"sub": "ann", "exp": 51, "flag": "1"}),
+        let (slave, master) = (Ok(DeviceLevel::SLAVE), Ok(DeviceLevel::MASTER));
+        for (claims, expected) in [
+            (json!({}), slave),
+            (json!({"exp": 50.5, "iat": 1.5, "level": 1, "name": "Ann"}), master),
+            (json!({"nbf": 110, "iat": 9_999, "aud": "billing", "level": null}), slave),
+            (json!({"nbf": "soon"}), slave),
+            (json!({"nbf": 111}), Err(Refusal::NotYetValid)),
+            (json!({"sub": "ben"}), Err(Refusal::Subject)),
+            (json!({"sub": null}), Err(Refusal::Subject)),
+            (json!({"exp": null}), Err(Refusal::ExpiryType)),
+            (json!({"exp": 50}), Err(Refusal::Expired)),
+            (json!({"flag": null}), Err(Refusal::FlagType)),
+            (json!({"flag": "1"}), Err(Refusal::FlagType)),
+            (json!({"flag": 0}), Err(Refusal::Flag)),
+            (json!({"level": "1"}), Err(Refusal::LevelType)),
+            (json!({"iat": "1"}), Err(Refusal::IssueType)),
+            (json!({"more": "x".repeat(TOKEN_BYTES_MAX)}), Err(Refusal::Malformed)),
         ] {
-            assert_eq!(level(claims.clone(), &ANN), None, "{claims}");
+            assert_eq!(with(&claims, &ANN), expected, "{claims}");
         }
-        assert_eq!(level(json!({"sub": "ann", "exp": 51, "flag": 1, "more": "x".repeat(TOKEN_BYTES_MAX)}), &ANN), None);
-        let system = Login { uid: SYSTEM_UID, ..ANN };
-        assert_eq!(level(json!({"sub": SYSTEM_UID, "exp": 51, "flag": 1}), &system), None);
-        assert_eq!(level(json!({"sub": "ann", "exp": 51, "flag": 7}), &Login { flag: DeviceFlag(7), ..ANN }), slave);
-        // `/user/device_quit` revokes tokens that were issued before it, and tokens without `iat`.
-        let quit = Login { quit_ms: 40_500, ..ANN };
-        assert_eq!(level(json!({"sub": "ann", "exp": 51, "flag": 1, "iat": 41}), &quit), slave);
-        assert_eq!(level(json!({"sub": "ann", "exp": 51, "flag": 1, "iat": 40.5}), &quit), slave, "in the same second");
-        assert_eq!(level(json!({"sub": "ann", "exp": 51, "flag": 1, "iat": 40}), &quit), None);
-        assert_eq!(level(json!({"sub": "ann", "exp": 51, "flag": 1}), &quit), None);
+        assert_eq!(with(&json!({"sub": SYSTEM_UID}), &Login { uid: SYSTEM_UID, ..ANN }), Err(Refusal::SystemAccount));
+        assert_eq!(with(&json!({"sub": 4711}), &Login { uid: "4711", ..ANN }), slave);
+        assert_eq!(with(&json!({"flag": 7}), &Login { flag: DeviceFlag(7), ..ANN }), slave);
+    }
+
+    #[test]
+    fn a_sign_out_revokes_earlier_tokens_in_every_unit_of_iat() {
+        const QUIT_MS: i64 = 1_800_000_000_500;
+        let quit = Login { quit_ms: QUIT_MS, now_ms: QUIT_MS + 1_000, ..ANN };
+        let issued = |iat: Value| with(&json!({"exp": 1_800_003_600, "iat": iat, "nbf": iat}), &quit).err();
+        for (before, after) in [(json!(1_800_000_000), json!(1_800_000_001)), (json!(1_800_000_000.25), json!(1_800_000_000.5))] {
+            assert_eq!((issued(before), issued(after)), (Some(Refusal::SignedOut), None));
+        }
+        for unit in [1, 1_000, 1_000_000] {
+            assert_eq!((issued(json!((QUIT_MS - 1) * unit)), issued(json!((QUIT_MS + 1) * unit))), (Some(Refusal::SignedOut), None));
+        }
+        assert_eq!(issued(Value::Null), Some(Refusal::SignedOut));
     }
 
     #[test]
     fn only_the_keys_of_the_backend_sign() {
         let claims = json!({"sub": "ann", "exp": 51, "flag": 1});
-        let token = signed(SECRET, &claims);
-        assert!(Keys::new([SECRET]).level(&token, &ANN).is_some());
-        for keys in [Keys::default(), Keys::new(["another secret of thirty-two characters"])] {
-            assert_eq!(keys.level(&token, &ANN), None);
+        let token = |name: &str, algorithm| {
+            let signed = format!("{}.{}", encode(&json!({"alg": name})), encode(&claims));
+            format!("{signed}.{}", BASE64.encode(ring::hmac::sign(&Key::new(algorithm, SECRET.as_bytes()), signed.as_bytes())))
+        };
+        for (name, algorithm) in ALGORITHMS {
+            assert_eq!(Keys::new([SECRET]).level(&token(name, algorithm), &ANN), Ok(DeviceLevel::SLAVE));
+            for keys in [Keys::default(), Keys::new(["another secret of thirty-two characters"])] {
+                assert_eq!(keys.level(&token(name, algorithm), &ANN), Err(Refusal::Signature));
+            }
         }
-        assert_eq!(Keys::new([SECRET]).level("t1", &ANN), None);
+        let refusals =
+            [token("none", HMAC_SHA256), token("HS512", HMAC_SHA256), "t1".into()].map(|token| Keys::new([SECRET]).level(&token, &ANN));
+        assert_eq!(refusals, [Refusal::Algorithm, Refusal::Signature, Refusal::Malformed].map(Err));
     }
 
     #[test]
     fn takes_what_other_libraries_sign() {
         // Signed with the HMAC of Python's standard library. It expires in 2100.
         let token = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9.eyJzdWIiOiJhbm4iLCJmbGFnIjoxLCJleHAiOjQxMDI0NDQ4MDAsImlhdCI6MX0.Lb91Qi-rfpBf4WQjLI8ePS2jcXcvAH-jWONA6ZakMyQ";
-        assert_eq!(Keys::new([SECRET]).level(token, &ANN), Some(DeviceLevel::SLAVE));
+        assert_eq!(Keys::new([SECRET]).level(token, &ANN), Ok(DeviceLevel::SLAVE));
     }
 }

@@ -155,6 +155,17 @@ pub enum Source<'a> {
     Members(Option<&'a str>),
 }
 
+/// Returns the user who receives the messages of `sender` because the channel id names this user. That user's deny list applies to them.
+pub fn addressee<'a>(kind: ChannelType, channel_id: &'a str, sender: &str) -> Option<&'a str> {
+    let base = base_id(channel_id);
+    match kind {
+        ChannelType::PERSON | ChannelType::AGENT => person_peer(channel_id, sender),
+        ChannelType::CUSTOMER_SERVICE => base.split_once('|').map(|(visitor, _)| visitor).filter(|uid| !uid.is_empty() && *uid != sender),
+        ChannelType::VISITORS => Some(base).filter(|uid| *uid != sender),
+        _ => None,
+    }
+}
+
 /// Returns who receives the messages of a channel (`docs/protocol/semantics.md` §10).
 pub fn source(kind: ChannelType, channel_id: &str) -> Source<'_> {
     let base = base_id(channel_id);
@@ -173,6 +184,11 @@ pub fn source(kind: ChannelType, channel_id: &str) -> Source<'_> {
 /// Device class of a login: 0 app, 1 web, 2 PC, 99 system. Any other value is a class of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct DeviceFlag(pub u8);
+
+impl DeviceFlag {
+    /// App, web and PC: the classes that `/user/device_quit` signs out with the flag -1.
+    pub const STANDARD: [Self; 3] = [Self(0), Self(1), Self(2)];
+}
 
 /// Level of a device: 0 slave, 1 master.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]

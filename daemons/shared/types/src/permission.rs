@@ -1,7 +1,7 @@
 //! Checks whether a sender may write to a channel (`docs/protocol/semantics.md` §4). The order of the rules must not change, because it decides which
 //! reason code a client gets.
 
-use crate::channel::{base_id, person_parts, person_peer};
+use crate::channel::{addressee, base_id, person_parts, person_peer};
 use crate::{ChannelType, Reason};
 
 /// A sender and the channel to write to.
@@ -37,6 +37,8 @@ pub struct Facts {
     pub system_receiver: Option<bool>,
     /// The sender is on the deny list. In a person channel this is the receiver's list, otherwise the channel's list.
     pub denied: Option<bool>,
+    /// Other than person channels: the sender is on the deny list of the [`addressee`].
+    pub blocked: Option<bool>,
     /// The sender is a member of the channel.
     pub member: Option<bool>,
     /// The channel's allow list has entries.
@@ -66,6 +68,8 @@ impl Needs {
     pub const ALLOW_ANY: Self = Self(16);
     /// [`Facts::allowed`].
     pub const ALLOWED: Self = Self(32);
+    /// [`Facts::blocked`].
+    pub const BLOCKED: Self = Self(64);
 
     /// This set and the facts of `other`.
     #[must_use]
@@ -124,6 +128,15 @@ pub fn check(q: &Question<'_>, f: &Facts) -> Result<Reason, Needs> {
             Some(_) => {}
             None => walk.missing = Needs::INFO,
         }
+    }
+    // A personal deny list also applies to the other channel types that reach a user through their id.
+    if q.kind != ChannelType::PERSON
+        && !q.system_device
+        && addressee(q.kind, q.channel_id, q.from_uid).is_some()
+        && !walk.ask(f.system_sender, Needs::SYSTEM)
+        && walk.ask(f.blocked, Needs::BLOCKED)
+    {
+        return walk.end(Reason::IN_BLACKLIST);
     }
     // Senders that may always write (`docs/protocol/semantics.md` §4.2, rows 1 to 5).
     let base = base_id(q.channel_id);
@@ -198,6 +211,7 @@ mod tests {
             allow_any: Some(false),
             allowed: Some(false),
             person_allow_off: true,
+            blocked: Some(false),
         }
     }
 
@@ -287,7 +301,7 @@ mod tests {
         ) {
             let (system_sender, system_receiver, denied, member, allow_any, allowed, person_allow_off, system_device) = flags;
             let info = info.map(|(ban, disband)| Info { ban, disband });
-            let partial = Facts { info, system_sender, system_receiver, denied, member, allow_any, allowed, person_allow_off };
+            let partial = Facts { info, system_sender, system_receiver, denied, member, allow_any, allowed, person_allow_off, blocked: Some(false) };
             let full = Facts {
                 info: info.or(Some(Info { ban: fill[0], disband: fill[1] })),
                 system_sender: system_sender.or(Some(fill[2])),
@@ -296,8 +310,7 @@ mod tests {
                 member: member.or(Some(fill[5])),
                 allow_any: allow_any.or(Some(fill[6])),
                 allowed: allowed.or(Some(fill[7])),
-                person_allow_off,
-            };
+                person_allow_off, blocked: Some(false) };
             let q = Question { kind: ChannelType(kind), channel_id: "b@a", from_uid: "a", system_device };
             let verdict = check(&q, &full);
             prop_assert!(verdict.is_ok());

@@ -84,6 +84,10 @@ impl Asker {
             ensure!(status == expected, "{story}");
             let shows = path == "/channel/messagesync" && reason.is_none();
             ensure!(answer.contains(&secret()) == shows, "{story}");
+            if ChannelType(kind) == ChannelType::TEMP && path.ends_with("/readers") {
+                ensure!(reason.is_some(), "the receivers of a command stay private: {story}");
+                continue;
+            }
             reasons.push(reason);
         }
         reasons.dedup();

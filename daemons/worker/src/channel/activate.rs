@@ -145,7 +145,8 @@ async fn read_group(
     while after < upto {
         let buckets = starts.iter().map(|(bucket, _)| u32::from(*bucket)).collect();
         let after_each = starts.iter().map(|(_, index)| *index).collect();
-        let request = pb::JournalRequest { group, after, limit: JOURNAL_ENTRIES, buckets, after_each, wait_ms: 0, bare: false };
+        let request =
+            pb::JournalRequest { group, after, limit: JOURNAL_ENTRIES, buckets, after_each, wait_ms: 0, bare: false, changes: false };
         let reply = cluster.journal(request).await?;
         let next = reply.upto.max(reply.entries.last().map_or(0, |e| e.index));
         if !reply.entries.is_empty() {

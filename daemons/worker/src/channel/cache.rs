@@ -213,6 +213,8 @@ pub enum TagState {
 pub struct SenderFacts {
     /// See [`wk_types::permission::Facts`].
     pub denied: Option<bool>,
+    /// On the deny list of the user whom the channel id names.
+    pub blocked: Option<bool>,
     /// See [`wk_types::permission::Facts`].
     pub member: Option<bool>,
     /// See [`wk_types::permission::Facts`].

@@ -3,7 +3,7 @@
 
 use wk_link::record::Message;
 use wk_proto::cluster::v1 as pb;
-use wk_types::channel::{SYSTEM_UID, base_id, person_peer};
+use wk_types::channel::{SYSTEM_UID, addressee, base_id, person_peer};
 use wk_types::permission::{self, Facts, Info, Needs, Question};
 use wk_types::{ChannelType, Reason};
 
@@ -93,7 +93,7 @@ impl Channels {
 
     fn facts_for(&self, chan: &Chan, from_uid: &str) -> Facts {
         let is_person = chan.key.kind == ChannelType::PERSON;
-        let peer = if is_person { person_peer(&chan.key.id, from_uid) } else { None };
+        let peer = addressee(chan.key.kind, &chan.key.id, from_uid);
         let sender = chan.facts.senders.get(from_uid).copied().unwrap_or_default();
         // The lists of a person are changed by that user's worker, which raises the version. Facts of an older version are stale.
         let fresh = peer.is_none_or(|p| sender.version == self.versions.of(p));
@@ -104,6 +104,7 @@ impl Channels {
             system_sender: self.is_system(from_uid),
             system_receiver: peer.map_or(Some(false), |p| self.is_system(p)),
             denied: fact(sender.denied),
+            blocked: fact(sender.blocked),
             member: fact(sender.member),
             allow_any: chan.facts.allow_any,
             allowed: fact(sender.allowed),
@@ -147,20 +148,15 @@ impl Channels {
     /// Queries facts that have no outstanding query. System accounts are left out: the pool reads them periodically.
     fn ask(&mut self, index: usize, uid: &str, needs: Needs) {
         let chan_version = self.chans.get(index).map_or(0, |c| self.versions.of(base_id(&c.key.id)));
-        let peer_version = self
-            .chans
-            .get(index)
-            .filter(|c| c.key.kind == ChannelType::PERSON)
-            .and_then(|c| person_peer(&c.key.id, uid))
-            .map_or(0, |peer| self.versions.of(peer));
+        let peer = self.chans.get(index).and_then(|c| addressee(c.key.kind, &c.key.id, uid));
+        let peer_version = peer.map_or(0, |peer| self.versions.of(peer));
         let Some(chan) = self.chans.get_mut(index) else { return };
         if chan.facts.senders.len() >= SENDERS_PER_CHANNEL_MAX && !chan.facts.senders.contains_key(uid) {
             chan.facts.senders.retain(|_, s| !s.asked.is_none());
         }
         let epoch = chan.facts.epoch;
-        for (need, of_channel) in
-            [(Needs::INFO, true), (Needs::ALLOW_ANY, true), (Needs::DENIED, false), (Needs::MEMBER, false), (Needs::ALLOWED, false)]
-        {
+        for need in [Needs::INFO, Needs::ALLOW_ANY, Needs::DENIED, Needs::BLOCKED, Needs::MEMBER, Needs::ALLOWED] {
+            let of_channel = matches!(need, Needs::INFO | Needs::ALLOW_ANY);
             if !needs.has(need) {
                 continue;
             }
@@ -227,8 +223,8 @@ impl Channels {
             // Use the current version, because the row is read after this moment.
             if let (What::Fact(need, uid), Some(chan)) = (&asked.what, self.chans.get(asked.chan)) {
                 let of_channel = matches!(*need, Needs::INFO | Needs::ALLOW_ANY);
-                let who = if of_channel { Some(base_id(&chan.key.id)) } else { person_peer(&chan.key.id, uid) };
-                asked.version = who.filter(|_| chan.key.kind == ChannelType::PERSON || of_channel).map_or(0, |w| self.versions.of(w));
+                let who = if of_channel { Some(base_id(&chan.key.id)) } else { addressee(chan.key.kind, &chan.key.id, uid) };
+                asked.version = who.map_or(0, |w| self.versions.of(w));
             }
         });
     }
@@ -283,6 +279,7 @@ fn learn_fact(chan: &mut Chan, need: Needs, uid: &str, version: u32, answer: &pb
             let value = Some(answer.number > 0);
             match need {
                 Needs::DENIED => facts.denied = value,
+                Needs::BLOCKED => facts.blocked = value,
                 Needs::MEMBER => facts.member = value,
                 _ => facts.allowed = value,
             }
@@ -317,6 +314,10 @@ fn query(id: &str, kind: ChannelType, uid: &str, need: Needs) -> Option<pb::Quer
         Needs::INFO => Of::Row(pb::RowKey { table: pb::Table::ChannelInfo.into(), id: id.to_owned(), sub: u32::from(kind.0) }),
         Needs::ALLOW_ANY => Of::Count(list(pb::List::Allow)?),
         Needs::DENIED => contains(pb::List::Deny)?,
+        Needs::BLOCKED => {
+            let channel = Some(channel_ref(addressee(kind, id, uid)?, ChannelType::PERSON));
+            Of::Contains(pb::MemberKey { list: Some(pb::ListKey { list: pb::List::Deny.into(), channel }), member: uid.to_owned() })
+        }
         Needs::MEMBER => contains(pb::List::Subscribers)?,
         _ => contains(pb::List::Allow)?,
     };

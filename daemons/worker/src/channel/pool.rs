@@ -40,7 +40,7 @@ pub enum Ask {
     /// Save the cursors now, also those of idle buckets. Answered after the attempt.
     SaveCursors(oneshot::Sender<()>),
     /// Read the current state of these streams.
-    Events(Vec<pb::EventsOf>, oneshot::Sender<pb::EventsReply>),
+    Events(pb::EventsRequest, oneshot::Sender<pb::EventsReply>),
     /// The system accounts have changed. Answered after a read of the list that began after this request.
     ReloadSystemUids(oneshot::Sender<()>),
     /// Rows and lists of any channel or person may have changed.
@@ -134,10 +134,11 @@ impl Decisions for ChannelPool {
 
     fn deliver(&mut self, sender: Sender, item: Delivery, now: Now) {
         self.fault.check(&item.body);
-        if item.kind == Kind::Event {
-            return self.stream_event(sender, &item, now);
+        match item.kind {
+            Kind::Event => self.stream_event(sender, &item, now),
+            Kind::MessagesDeleted => self.messages_deleted(sender, &item),
+            _ => self.channels.deliver(sender, item, now, &mut self.links),
         }
-        self.channels.deliver(sender, item, now, &mut self.links);
     }
 
     fn done(&mut self, tokens: &[u64]) {
@@ -195,7 +196,7 @@ impl Decisions for ChannelPool {
             }
             // An error means that the caller has given up, which is harmless.
             Ask::Tags(request, reply) => drop(reply.send(self.channels.chans.tags(&request, now))),
-            Ask::Events(streams, reply) => drop(reply.send(self.read_streams(&streams))),
+            Ask::Events(request, reply) => drop(reply.send(self.read_streams(request))),
             Ask::ReloadSystemUids(reply) => {
                 self.run.system_wanted.push(reply);
                 self.run.last_system = None;

@@ -10,7 +10,7 @@ use wk_rpc::status::code_of;
 use wk_rpc::{CallError, ClusterData};
 use wk_types::channel::CMD_SUFFIX;
 
-use crate::limits::PROPOSE_COMMANDS_MAX;
+use crate::limits::{LOOKUP_QUERIES_MAX, PROPOSE_COMMANDS_MAX};
 use crate::rpc::propose;
 
 /// Calls as in [`ClusterData`].
@@ -73,6 +73,23 @@ pub async fn members(cluster: &impl Cluster, list: pb::ListKey) -> Result<Vec<St
             return Ok(all);
         }
     }
+}
+
+/// Reads for each user whether they are on the member list of the channel.
+pub async fn are_members(cluster: &impl Cluster, channel: Option<&pb::ChannelRef>, uids: &[String]) -> Result<Vec<bool>, CallError> {
+    let list = Some(pb::ListKey { list: pb::List::Subscribers.into(), channel: channel.cloned() });
+    let query = |uid: &String| pb::Query { of: Some(pb::query::Of::Contains(pb::MemberKey { list: list.clone(), member: uid.clone() })) };
+    let mut all = Vec::with_capacity(uids.len());
+    for part in uids.chunks(LOOKUP_QUERIES_MAX) {
+        for answer in cluster.lookup(part.iter().map(query).collect()).await? {
+            match answer.error {
+                // The change of the list reports an invalid uid.
+                Some(error) if error.code().retryable() => return Err(error.into()),
+                _ => all.push(answer.number > 0),
+            }
+        }
+    }
+    Ok(all)
 }
 
 /// Reads the last sequences of channels and of their command logs.

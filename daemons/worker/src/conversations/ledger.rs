@@ -15,10 +15,10 @@ use wk_rpc::limits::CONTROL_DEADLINE;
 use wk_rpc::status::with_code;
 use wk_rpc::{ClusterData, TableWatch};
 use wk_types::channel::base_id;
-use wk_types::features::CONVERSATIONS;
+use wk_types::features::{CHANGES, CONVERSATIONS};
 use wk_types::{Bucket, ChannelType, Daemon, InstanceName, Pool};
 
-use super::cluster::{Cluster, last_seqs, make};
+use super::cluster::{Cluster, are_members, last_seqs, make};
 use super::rules;
 use crate::channel::members::Members;
 use crate::fault::Bug;
@@ -126,6 +126,9 @@ impl<C: Cluster> Ledger<C> {
         }
         let _turn = self.turn(change, bucket, until).await?;
         self.locate(&mut owed).await?;
+        if ledger.cluster.features() >= CHANGES {
+            owed = self.with_receipts(owed).await?;
+        }
         if ledger.bug != Some(Bug::NoOwedRow) {
             let owe = |owe: &pb::Owe| pb::Command { routing_id: channel_id(owe).to_owned(), change: Some(Change::Owe(owe.clone())) };
             commands.extend(owed.iter().map(owe));
@@ -175,6 +178,17 @@ impl<C: Cluster> Ledger<C> {
             (owe.last, owe.last_command) = seqs.first().copied().unwrap_or_default();
         }
         Ok(())
+    }
+
+    /// Applies [`rules::with_receipts`]. Call it before the lists change.
+    async fn with_receipts(&self, owed: Vec<pb::Owe>) -> Result<Vec<pb::Owe>, Status> {
+        let mut all = Vec::with_capacity(owed.len());
+        for owe in owed {
+            let added = if owe.how() == pb::How::Join { &owe.uids[..] } else { &[] };
+            let is_member = are_members(&self.0.cluster, owe.channel.as_ref(), added).await.map_err(|err| to_status(&err))?;
+            all.extend(rules::with_receipts(owe, &is_member));
+        }
+        Ok(all)
     }
 
     /// Writes the conversation changes that were stored as owed under one index, then removes the records of them.

@@ -48,11 +48,26 @@ fn owed_by(command: &pb::Command) -> Option<pb::Owe> {
     (!none).then(|| pb::Owe { channel: Some(channel), how: how.into(), uids, kinds: kinds.into(), ..pb::Owe::default() })
 }
 
+/// Converts a change for feature level 7, which keeps read receipts and hidden history apart from unread counts. `is_member` tells for each of its
+/// users whether they were on the member list before the change; it is needed only for [`How::Join`].
+pub fn with_receipts(mut owe: pb::Owe, is_member: &[bool]) -> Vec<pb::Owe> {
+    match (owe.how(), owe.kinds()) {
+        (How::Join, _) => {
+            let mut is_member = is_member.iter();
+            let (staying, entering) = std::mem::take(&mut owe.uids).into_iter().partition(|_| is_member.next() == Some(&true));
+            let part = |(how, uids): (How, Vec<String>)| (!uids.is_empty()).then(|| pb::Owe { how: how.into(), uids, ..owe.clone() });
+            [(How::Stay, staying), (How::Enter, entering)].into_iter().filter_map(part).collect()
+        }
+        (How::Leave, Kinds::Chat) => vec![pb::Owe { how: How::Suspend.into(), ..owe }],
+        _ => vec![owe],
+    }
+}
+
 /// Commands that make the pending conversation changes in `owe`.
 pub fn payment(owe: &pb::Owe) -> Vec<pb::Command> {
     let channel = owe.channel.clone().unwrap_or_default();
     let kind = channel_type(&channel);
-    let read = (owe.how() == How::Join).then_some(owe.last);
+    let read = matches!(owe.how(), How::Join | How::Enter | How::Stay).then_some(owe.last);
     let kinds = if owe.kinds() == Kinds::Unspecified { of_members(kind) } else { owe.kinds() };
     let uids = owe.uids.iter().filter(|uid| *uid != SYSTEM_UID);
     uids.filter_map(|uid| {

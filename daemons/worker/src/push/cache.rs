@@ -221,12 +221,10 @@ impl Sessions {
         ids.into_iter().filter_map(|id| self.remove(id)).collect()
     }
 
-    /// Removes the sessions of users for whom `owned` is false.
-    pub fn keep(&mut self, owned: impl Fn(&str) -> bool) {
+    /// Removes and returns the sessions of users for whom `owned` is false.
+    pub fn keep(&mut self, owned: impl Fn(&str) -> bool) -> Vec<Conn> {
         let gone: Vec<ConnId> = self.conns.iter().filter(|(_, c)| !owned(&c.uid)).map(|(_, c)| c.id).collect();
-        for id in gone {
-            self.remove(id);
-        }
+        gone.into_iter().filter_map(|id| self.remove(id)).collect()
     }
 
     /// Indexes in `conns` of a user's connections. Empty for an unknown uid.

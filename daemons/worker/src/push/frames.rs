@@ -59,7 +59,7 @@ pub struct Frames {
 }
 
 impl Frames {
-    /// Adds a connection. `encode` writes the frame, if no connection before needed the same one.
+    /// Adds a connection. `encode` writes the frame, if no connection before needed the same one. Returns the size of the frame.
     ///
     /// # Errors
     /// The frame cannot be encoded. Then the connection gets nothing.
@@ -68,18 +68,17 @@ impl Frames {
         conn: &Conn,
         view: View,
         encode: impl FnOnce(&mut Vec<u8>) -> Result<(), EncodeError>,
-    ) -> Result<Bytes, EncodeError> {
+    ) -> Result<usize, EncodeError> {
         let Conn { version, json, snake_case, .. } = *conn;
         let form = Form { gateway: conn.gateway.place, version, json, snake_case, encrypted: conn.keys.is_some(), view };
         let known = self.frames.iter().enumerate().find(|(_, (known, _))| *known == form);
         let (frame, bytes) = match known {
-            Some((frame, (_, bytes))) => (frame, bytes.clone()),
+            Some((frame, (_, bytes))) => (frame, bytes.len()),
             None => {
                 self.scratch.clear();
                 encode(&mut self.scratch)?;
-                let bytes = self.encoder.copy(&self.scratch);
-                self.frames.push((form, bytes.clone()));
-                (self.frames.len() - 1, bytes)
+                self.frames.push((form, self.encoder.copy(&self.scratch)));
+                (self.frames.len() - 1, self.scratch.len())
             }
         };
         self.to.push(To { frame, ..To::new(conn) });

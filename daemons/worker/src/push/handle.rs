@@ -20,9 +20,11 @@ use crate::gateways::{Gateways, Void};
 use crate::limits::TURN_BYTES_MAX;
 use crate::origin::{Now, Origin, Sender};
 use crate::plugin_host::PluginHost;
+use resend::Resends;
 
 mod fan_out;
 mod missed;
+mod resend;
 
 /// Carries out decisions.
 pub trait Out {
@@ -111,6 +113,8 @@ pub struct Push {
     /// Connections with frames that wait for a RECVACK.
     scan: Vec<ConnId>,
     next_scan_ms: u64,
+    /// Frames that are due for a resend.
+    resends: Resends,
     /// Time of the next search for suspended apps. Unit: monotonic ms.
     next_look_ms: u64,
     /// Commands that users have confirmed.
@@ -169,9 +173,11 @@ impl Push {
         }
     }
 
-    /// Drops the sessions of receivers that other workers own.
+    /// Drops the sessions of receivers that other workers own, or will own after this process.
     pub fn keep(&mut self, owned: impl Fn(&str) -> bool) {
-        self.sessions.keep(owned);
+        for conn in self.sessions.keep(owned) {
+            self.released(conn);
+        }
     }
 
     /// Handles the first contact with a new incarnation of a sender.
@@ -380,24 +386,14 @@ impl Push {
         }
     }
 
-    /// Runs with each tick: reports missed messages, and resends frames that are due.
+    /// Runs with each tick: reports missed messages, and finds frames that are due for a resend.
     pub fn tick(&mut self, now: Now, jitter_ms: u64, out: &mut impl Out) {
         self.find_asleep(now);
         self.tell_missed(now, out);
-        if now.mono_ms < self.next_scan_ms {
-            return;
+        if now.mono_ms >= self.next_scan_ms && self.resends.is_empty() {
+            self.next_scan_ms = now.mono_ms.saturating_add(self.policy.scan_ms).saturating_add(jitter_ms);
+            self.find_resends(now);
         }
-        self.next_scan_ms = now.mono_ms.saturating_add(self.policy.scan_ms).saturating_add(jitter_ms);
-        let Self { scan, sessions, counts, policy, .. } = self;
-        scan.retain(|id| {
-            let Some(conn) = sessions.index(*id).and_then(|i| sessions.at(i)) else { return false };
-            let to = To::new(conn);
-            let scanned = conn.unacked.scan(now.mono_ms, *policy, &conn.uid, |frame| out.resend(to, frame));
-            counts.resends += scanned.resent;
-            counts.given_up += scanned.dropped;
-            conn.listed = !conn.unacked.is_empty();
-            conn.listed
-        });
     }
 }
 

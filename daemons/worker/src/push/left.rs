@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
-use wk_link::item::{Body as _, Deliver, Encoder, Receivers};
+use wk_link::item::{Body as _, Deliver, Receivers};
 use wk_types::MessageId;
 
 use crate::limits::{LEFT_BYTES_MAX, LEFT_FOR_MS};
@@ -83,7 +83,9 @@ impl Left {
 pub fn of_one(deliver: &[u8], uid: &str) -> Option<Bytes> {
     let (count, list) = Receivers::encode_list([uid]);
     let deliver = Deliver { receivers: Receivers::new(count, &list), ..Deliver::decode(deliver).ok()? };
-    Some(Encoder::default().encode(&deliver))
+    let mut encoded = BytesMut::new();
+    deliver.encode(&mut encoded);
+    Some(Bytes::copy_from_slice(&encoded))
 }
 
 #[cfg(test)]

@@ -4,10 +4,12 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep};
 use wk_link::item::{Body as _, FrameOut};
 use wk_link::sender::{Lost, Poisoned};
 use wk_link::{Delivery, Kind};
+use wk_proto::cluster::v1 as pb;
 use wk_rpc::{ClusterData, Row, Table};
 use wk_types::features::CONVERSATIONS;
 use wk_types::{Bucket, Daemon, InstanceName};
@@ -49,13 +51,21 @@ pub struct PushPool {
     pub jitter: RandomState,
 }
 
+/// Result of a call to the cluster.
+#[derive(Debug)]
+pub enum Reply {
+    /// Positions in command logs that could not be written.
+    Unwritten(Unwritten),
+    /// State of the messages that are due for a resend. `None`: the call has failed.
+    Current(Option<Vec<pb::Current>>),
+}
+
 /// Number of ticks between two counts of the frames that wait for a RECVACK.
 const COUNT_EVERY: u64 = 10;
 
 impl Decisions for PushPool {
     type Ask = ();
-    /// Positions in command logs that could not be written.
-    type Reply = Unwritten;
+    type Reply = Reply;
 
     fn peers(&mut self) -> &mut Peers {
         &mut self.links.peers
@@ -113,8 +123,11 @@ impl Decisions for PushPool {
 
     fn ask(&mut self, (): (), _: Now) {}
 
-    fn reply(&mut self, unwritten: Unwritten, _: Now) {
-        self.push.confirmed.again(unwritten);
+    fn reply(&mut self, reply: Reply, now: Now) {
+        match reply {
+            Reply::Unwritten(unwritten) => self.push.confirmed.again(unwritten),
+            Reply::Current(current) => self.push.resend(current.as_deref(), now, &mut self.links),
+        }
     }
 
     fn tick(&mut self, now: Now) {
@@ -135,10 +148,16 @@ impl Decisions for PushPool {
         self.metrics.update(&self.push, unsettled, self.state.retry_entries.load(Ordering::Relaxed));
     }
 
-    fn flush(&mut self, calls: &Calls<Unwritten>, now: Now) {
+    fn flush(&mut self, calls: &Calls<Reply>, now: Now) {
         self.push.run(now, &mut self.links);
         if let Some(confirmed) = self.push.confirmed.due(now.mono_ms) {
-            calls.push(Box::pin(write(self.cluster.clone(), confirmed)));
+            calls.push(Box::pin(write(self.cluster.clone(), confirmed).map(Reply::Unwritten)));
+        }
+        if let Some(copies) = self.push.resends_to_check() {
+            let cluster = self.cluster.clone();
+            calls.push(Box::pin(async move {
+                Reply::Current(cluster.current(&copies).await.inspect_err(|err| tracing::debug!(%err, "resends wait for the cluster")).ok())
+            }));
         }
     }
 
@@ -161,6 +180,7 @@ impl Decisions for PushPool {
 
     /// Writes confirmed commands. Reports all missed messages now, because the next process does not know them.
     async fn finish(&mut self) {
+        self.push.keep(|_| false);
         let after_all = Now { mono_ms: u64::MAX, ..now() };
         if self.push.tell_missed(after_all, &mut self.links) {
             let until = Instant::now() + DRAIN_MAX / 4;

@@ -80,6 +80,11 @@ impl<'a> Common<'a> {
         self.deliver.sender_conn == Deliver::GROWN
     }
 
+    /// True for the command that tells phones of a user's edit.
+    pub fn is_edit_command(&self) -> bool {
+        self.flags.no_persist() && self.flags.sync_once() && self.deliver.message.client_msg_no.starts_with(Deliver::EDIT_COMMAND)
+    }
+
     /// True when this connection gets no copy from this Deliver. The sender's connection gets none. A streamed message goes to clients with EVENTs at
     /// its start, and to all other clients at its end.
     #[must_use]
@@ -88,7 +93,7 @@ impl<'a> Common<'a> {
             return conn.knows_events() != self.grows();
         }
         let sender = self.deliver.sender_conn;
-        conn.id == sender && !sender.is_none()
+        conn.id == sender && !sender.is_none() || conn.hears_edits && self.is_edit_command()
     }
 
     /// Returns how `uid` sees the message.

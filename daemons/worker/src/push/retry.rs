@@ -39,10 +39,12 @@ pub fn find(mut messages: impl Iterator<Item = Name> + Clone, (id, seq): Name) -
 #[derive(Debug, Clone)]
 struct Entry {
     message: Name,
-    /// Deliver of the message. Only set if the backend must be notified when the connection ends or its app is suspended before the RECVACK.
-    deliver: Option<Bytes>,
-    /// The frame, before its payload is encrypted.
-    frame: Bytes,
+    /// Deliver of the message. A resend is encoded from it.
+    deliver: Bytes,
+    /// Size of the frame. Unit: bytes.
+    bytes: usize,
+    /// The backend must be notified if the connection ends, or its app is suspended, before the RECVACK.
+    may_be_missed: bool,
     first_sent_ms: u64,
     sent_ms: u64,
     resends: u32,
@@ -55,94 +57,94 @@ pub struct Unacked {
     bytes: usize,
 }
 
-/// Result of a scan.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct Scanned {
-    /// Frames sent again.
-    pub resent: u64,
-    /// Frames given up.
-    pub dropped: u64,
-}
-
 impl Unacked {
-    /// Adds a frame that was just sent. Returns the number of dropped frames.
-    pub fn push(&mut self, message: Name, frame: Bytes, now_ms: u64) -> u64 {
-        self.bytes += frame.len();
-        self.entries.push_back(Entry { message, deliver: None, frame, first_sent_ms: now_ms, sent_ms: now_ms, resends: 0 });
+    /// Adds a frame of `bytes` that was just sent. Returns the number of dropped frames.
+    pub fn push(&mut self, message: Name, deliver: &Bytes, bytes: usize, now_ms: u64) -> u64 {
+        self.bytes += bytes;
+        let deliver = deliver.clone();
+        self.entries.push_back(Entry { message, deliver, bytes, may_be_missed: false, first_sent_ms: now_ms, sent_ms: now_ms, resends: 0 });
         let mut dropped = 0;
         while self.entries.len() > 1 && (self.entries.len() > RETRY_FRAMES_MAX || self.bytes > RETRY_BYTES_MAX) {
             if let Some(entry) = self.entries.pop_front() {
-                self.bytes -= entry.frame.len();
+                self.bytes -= entry.bytes;
                 dropped += 1;
             }
         }
         dropped
     }
 
-    /// Keeps the Deliver of the newest frame. The message is reported to the backend if the connection ends before the RECVACK.
-    pub fn may_be_missed(&mut self, deliver: &Bytes) {
+    /// Marks the newest frame: its message is reported to the backend if the connection ends before the RECVACK.
+    pub fn may_be_missed(&mut self) {
         if let Some(entry) = self.entries.back_mut() {
-            entry.deliver = Some(deliver.clone());
+            entry.may_be_missed = true;
         }
     }
 
     /// Replaces the kept Deliver of a streamed message, so that a notice to the backend has the complete text. `uid` is the user of the connection.
     pub fn has_grown(&mut self, id: MessageId, deliver: &[u8], uid: &str) {
-        if let Some(entry) = self.entries.iter_mut().find(|entry| entry.message.0 == id && entry.deliver.is_some()) {
-            entry.deliver = left::of_one(deliver, uid);
+        if let Some(entry) = self.entry(id)
+            && let Some(deliver) = left::of_one(deliver, uid)
+        {
+            entry.deliver = deliver;
         }
     }
 
     /// Notes that another device of the user has a message, so that it does not count as missed.
     pub fn is_not_missed(&mut self, id: MessageId) {
-        if let Some(entry) = self.entries.iter_mut().find(|entry| entry.message.0 == id) {
-            entry.deliver = None;
+        if let Some(entry) = self.entry(id) {
+            entry.may_be_missed = false;
         }
+    }
+
+    fn entry(&mut self, id: MessageId) -> Option<&mut Entry> {
+        self.entries.iter_mut().find(|entry| entry.message.0 == id)
     }
 
     /// Returns the messages to report to the backend, because the connection has ended or its app is suspended. Each is returned once.
     pub fn missed(&mut self) -> impl Iterator<Item = Missed> {
-        self.entries.iter_mut().filter_map(|entry| Some((entry.message.0, entry.deliver.take()?)))
+        self.entries
+            .iter_mut()
+            .filter_map(|entry| std::mem::take(&mut entry.may_be_missed).then(|| (entry.message.0, entry.deliver.clone())))
     }
 
     /// Sending time of the oldest message that may have to be reported to the backend.
     pub fn may_be_missed_since(&self) -> Option<u64> {
-        self.entries.iter().find(|entry| entry.deliver.is_some()).map(|entry| entry.first_sent_ms)
+        self.entries.iter().find(|entry| entry.may_be_missed).map(|entry| entry.first_sent_ms)
     }
 
     /// Removes the frame that a RECVACK names. Returns its message id, or `None` if no such frame waits.
     pub fn ack(&mut self, named: Name) -> Option<MessageId> {
         // Clients acknowledge in the order of arrival, so the first entry usually matches.
         let entry = self.entries.remove(find(self.entries.iter().map(|entry| entry.message), named)?)?;
-        self.bytes -= entry.frame.len();
+        self.bytes -= entry.bytes;
         Some(entry.message.0)
     }
 
-    /// Sends frames again that are due, in order. Drops frames that were sent too often. `uid` is the user of the connection.
-    pub fn scan(&mut self, now_ms: u64, policy: Policy, uid: &str, mut resend: impl FnMut(&Bytes)) -> Scanned {
-        let mut scanned = Scanned::default();
-        let bytes = &mut self.bytes;
+    /// Passes the Delivers of the frames that are due to `due`, in order. Drops frames that were sent too often, and returns their number. `uid` is the
+    /// user of the connection.
+    pub fn scan(&mut self, now_ms: u64, policy: Policy, uid: &str, mut due: impl FnMut(&Bytes)) -> u64 {
+        let (bytes, mut dropped) = (&mut self.bytes, 0);
         self.entries.retain_mut(|e| {
             if now_ms < e.sent_ms.saturating_add(policy.interval_ms) {
                 return true;
             }
             if e.resends >= policy.max {
-                *bytes -= e.frame.len();
-                scanned.dropped += 1;
+                *bytes -= e.bytes;
+                dropped += 1;
                 return false;
             }
-            if e.resends == 0 {
-                // Copy the frame. The original is a slice of a large shared buffer, and would keep that whole buffer allocated.
-                e.frame = Bytes::copy_from_slice(&e.frame);
-                e.deliver = e.deliver.as_ref().and_then(|deliver| left::of_one(deliver, uid));
+            if let Some(copy) = (e.resends == 0).then(|| left::of_one(&e.deliver, uid)).flatten() {
+                e.deliver = copy;
             }
-            resend(&e.frame);
-            e.resends += 1;
-            e.sent_ms = now_ms;
-            scanned.resent += 1;
+            due(&e.deliver);
             true
         });
-        scanned
+        dropped
+    }
+
+    /// Counts a resend. Returns false if the frame does not wait any more.
+    pub fn resent(&mut self, id: MessageId, now_ms: u64) -> bool {
+        self.entry(id).map(|entry| (entry.resends, entry.sent_ms) = (entry.resends + 1, now_ms)).is_some()
     }
 
     /// Number of waiting frames.
@@ -161,22 +163,23 @@ mod tests {
 
     const POLICY: Policy = Policy { interval_ms: 60, scan_ms: 30, max: 2, asleep_ms: None };
 
-    fn scan(u: &mut Unacked, now: u64) -> (Vec<Bytes>, u64) {
-        let mut sent = Vec::new();
-        let scanned = u.scan(now, POLICY, "u1", |b| sent.push(b.clone()));
-        assert_eq!(scanned.resent, u64::try_from(sent.len()).expect("small"));
-        (sent, scanned.dropped)
+    /// Resends what is due. The first byte of each Deliver is its message id. Returns these ids, and the number of dropped frames.
+    fn scan(u: &mut Unacked, now: u64) -> (Vec<MessageId>, u64) {
+        let mut due = Vec::new();
+        let dropped = u.scan(now, POLICY, "u1", |deliver| due.push(deliver[0].into()));
+        assert!(due.iter().all(|id| u.resent(*id, now)));
+        (due, dropped)
     }
 
     #[test]
-    fn resends_the_same_bytes_until_the_bound() {
+    fn resends_until_the_bound() {
         let mut u = Unacked::default();
-        u.push((1, 1), Bytes::from_static(b"one"), 0);
-        u.push((2, 2), Bytes::from_static(b"two"), 10);
+        u.push((1, 1), &Bytes::from_static(&[1]), 3, 0);
+        u.push((2, 2), &Bytes::from_static(&[2]), 3, 10);
         assert_eq!(scan(&mut u, 59), (vec![], 0));
-        assert_eq!(scan(&mut u, 60), (vec![Bytes::from_static(b"one")], 0));
-        assert_eq!((u.ack((2, 2)), u.ack((2, 2))), (Some(2), None));
-        assert_eq!(scan(&mut u, 120), (vec![Bytes::from_static(b"one")], 0));
+        assert_eq!(scan(&mut u, 60), (vec![1], 0));
+        assert_eq!((u.ack((2, 2)), u.ack((2, 2)), u.resent(2, 60)), (Some(2), None, false));
+        assert_eq!(scan(&mut u, 120), (vec![1], 0));
         assert_eq!(scan(&mut u, 180), (vec![], 1));
         assert!(u.is_empty() && u.bytes == 0);
     }
@@ -185,12 +188,11 @@ mod tests {
     fn is_bounded_by_count_and_bytes() {
         let mut u = Unacked::default();
         for id in 0..1000 {
-            u.push((id, 0), Bytes::from_static(b"x"), 0);
+            u.push((id, 0), &Bytes::new(), 1, 0);
         }
         assert_eq!(u.len(), RETRY_FRAMES_MAX);
         assert_eq!((u.ack((0, 0)), u.ack((999, 0))), (None, Some(999)));
-        let big = Bytes::from(vec![0; RETRY_BYTES_MAX]);
-        assert!(u.push((2000, 0), big, 0) > 0);
+        assert!(u.push((2000, 0), &Bytes::new(), RETRY_BYTES_MAX, 0) > 0);
         assert_eq!(u.len(), 1);
     }
 

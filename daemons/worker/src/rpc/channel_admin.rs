@@ -79,7 +79,7 @@ impl ChannelAdmin for ChannelAdminService {
 
     async fn events(&self, request: Request<EventsRequest>) -> Result<Response<EventsReply>, Status> {
         let (reply, answer) = oneshot::channel();
-        self.inbox.push(Event::Ask(Ask::Events(request.into_inner().of, reply)));
+        self.inbox.push(Event::Ask(Ask::Events(request.into_inner(), reply)));
         Ok(Response::new(answer.await.map_err(|_| ended())?))
     }
 

@@ -31,8 +31,6 @@ use crate::user::pool::Ask;
 
 /// Status of a successful call.
 const OK: u32 = 200;
-/// Device flags that a quit request with the flag -1 applies to.
-const QUIT_ALL: [DeviceFlag; 3] = [DeviceFlag(0), DeviceFlag(1), DeviceFlag(2)];
 
 #[derive(Debug, Clone)]
 pub struct UserAdminService {
@@ -132,7 +130,7 @@ impl UserAdmin for UserAdminService {
         let _change = self.changes.begin(&self.table, self.me, Bucket::of(&r.uid))?;
         let flags = match u32::try_from(r.device_flag) {
             Ok(number) => vec![flag(number)?],
-            Err(_) => QUIT_ALL.to_vec(),
+            Err(_) => DeviceFlag::STANDARD.to_vec(),
         };
         let (_, _, devices) = self.rows(&r.uid, &flags).await?;
         let now_ms = unix_ms();

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 use wk_link::item;
+use wk_proto::worker::v1::Cause;
 use wk_types::{ConnId, DeviceFlag, DeviceLevel, Reason};
 
 use super::cache::{Session, Want};
@@ -38,18 +39,31 @@ impl Users {
             let Some(has_token) = self.rows.has_token(c.uid) else { return Step::Need(Want::User) };
             proof = if has_token { Proof::Token } else { Proof::None };
         }
-        let device = match (proof == Proof::Token).then(|| self.rows.device(c.uid, c.device_flag)) {
+        let mut device = match (proof == Proof::Token).then(|| self.rows.device(c.uid, c.device_flag)) {
             None => None,
             Some(None) => return Step::Need(Want::Device(c.device_flag)),
             Some(Some(row)) => row,
         };
+        if proof == Proof::Token && !DeviceFlag::STANDARD.contains(&c.device_flag) && self.rules.token_keys.may_have_signed(c.token) {
+            // Signing out all devices writes only the rows of the standard classes, but it revokes the signed tokens of all classes.
+            let mut everywhere_ms = i64::MAX;
+            for flag in DeviceFlag::STANDARD {
+                let Some(row) = self.rows.device(c.uid, flag) else { return Step::Need(Want::Device(flag)) };
+                everywhere_ms = everywhere_ms.min(row.map_or(0, |row| row.quit_ms));
+            }
+            let device = device.get_or_insert_default();
+            device.quit_ms = device.quit_ms.max(everywhere_ms);
+        }
         let Some(info) = self.rows.info(c.uid, now.unix_ms) else { return Step::Need(Want::Info) };
         let verdict = login::admit(&self.rules, proof, c, device.as_ref(), info, now.unix_ms);
         match verdict.and_then(|level| Ok(Access { level, keys: login::agree(&self.rules, c)?, proven: proof != Proof::None })) {
             Ok(access) => self.let_in(work, c, &access, now, out),
             Err(reason) => {
                 let cause = login::cause(&self.rules, proof, c, device.as_ref(), reason, now.unix_ms);
-                self.refused.note(c, reason, cause, now.unix_ms);
+                let refusal =
+                    (cause == Cause::SignedToken).then(|| login::level(&self.rules, c, device.as_ref(), now.unix_ms).err()).flatten();
+                let detail = refusal.inspect(|refusal| refusal.log(c.uid)).map(|refusal| refusal.to_string()).unwrap_or_default();
+                self.refused.note(c, reason, (cause, detail), now.unix_ms);
                 self.refuse_connect(work.origin, c, reason, now, out);
             }
         }

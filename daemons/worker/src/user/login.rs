@@ -2,7 +2,7 @@
 
 use wk_link::item::Connect;
 use wk_proto::worker::v1::Cause;
-use wk_token::{Keys as TokenKeys, Login};
+use wk_token::{Keys as TokenKeys, Login, Refusal};
 use wk_types::visitors::Visitors;
 use wk_types::{DeviceLevel, Reason};
 use wk_wire::crypto::{self, SessionKeys};
@@ -74,18 +74,18 @@ pub fn admit(
     let level = match proof {
         Proof::None => DeviceLevel::SLAVE,
         Proof::ManagerToken if same(c.token, &rules.manager_token) => DeviceLevel::SLAVE,
-        Proof::Token => level(rules, c, device, now_ms).ok_or(Reason::AUTH_FAIL)?,
+        Proof::Token => level(rules, c, device, now_ms).map_err(|_| Reason::AUTH_FAIL)?,
         Proof::ManagerToken | Proof::TokenOnceSet => return Err(Reason::AUTH_FAIL),
     };
     if info.ban { Err(Reason::BAN) } else { Ok(level) }
 }
 
-/// Level that the token of a login gives; `None` if the token is not valid. If a token is both stored and signed, the stored level wins. Time: ms
+/// Level that the token of a login gives, or why it is not a valid signed one. If a token is both stored and signed, the stored level wins. Time: ms
 /// since 1970.
-fn level(rules: &Rules, c: &Connect<'_>, device: Option<&Device>, now_ms: i64) -> Option<DeviceLevel> {
+pub fn level(rules: &Rules, c: &Connect<'_>, device: Option<&Device>, now_ms: i64) -> Result<DeviceLevel, Refusal> {
     let login = Login { uid: c.uid, flag: c.device_flag, quit_ms: device.map_or(0, |device| device.quit_ms), now_ms };
     let stored = device.filter(|d| !c.token.is_empty() && same(c.token, &d.token)).map(|d| d.level);
-    stored.or_else(|| rules.token_keys.level(c.token, &login))
+    stored.map_or_else(|| rules.token_keys.level(c.token, &login), Ok)
 }
 
 /// Precise cause of a refusal, for operators. Clients only get the reason.
@@ -97,7 +97,7 @@ pub fn cause(rules: &Rules, proof: Proof, c: &Connect<'_>, device: Option<&Devic
         (Proof::ManagerToken, _) if !same(c.token, &rules.manager_token) => Cause::ManagerToken,
         (Proof::ManagerToken | Proof::None, _) => Cause::BadKey,
         _ if c.token.is_empty() => Cause::NoToken,
-        _ if level(rules, c, device, now_ms).is_some() => Cause::BadKey,
+        _ if level(rules, c, device, now_ms).is_ok() => Cause::BadKey,
         _ if rules.token_keys.may_have_signed(c.token) => Cause::SignedToken,
         (_, Some(device)) if !device.token.is_empty() => Cause::WrongToken,
         _ => Cause::TokenNotSet,

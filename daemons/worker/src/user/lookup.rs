@@ -116,7 +116,7 @@ impl Users {
         for work in queue.works {
             match Item::read(work.kind, &work.body) {
                 Some(Item::Connect(c)) => {
-                    self.refused.note(&c, Reason::SYSTEM_ERROR, Cause::Unspecified, now.unix_ms);
+                    self.refused.note(&c, Reason::SYSTEM_ERROR, (Cause::Unspecified, String::new()), now.unix_ms);
                     self.refuse_connect(work.origin, &c, Reason::SYSTEM_ERROR, now, out);
                 }
                 Some(Item::Send(s)) => {

@@ -18,13 +18,13 @@ pub struct Refused {
 }
 
 impl Refused {
-    /// Notes a refused login.
-    pub fn note(&mut self, c: &Connect<'_>, reason: Reason, cause: Cause, now_ms: i64) {
+    /// Notes a refused login. `detail`: see [`RefusedLogin::detail`].
+    pub fn note(&mut self, c: &Connect<'_>, reason: Reason, (cause, detail): (Cause, String), now_ms: i64) {
         let flag = u32::from(c.device_flag.0);
         let code = u32::from(reason.0);
         let cause = i32::from(cause);
         let hash = hash_payload(c.uid.as_bytes());
-        let is_same = |e: &RefusedLogin| e.uid == c.uid && (e.device_flag, e.reason, e.cause) == (flag, code, cause);
+        let is_same = |e: &RefusedLogin| e.uid == c.uid && (e.device_flag, e.reason, e.cause) == (flag, code, cause) && e.detail == detail;
         if let Some((_, entry)) = self.hashes.iter().zip(&mut self.entries).find(|(known, entry)| **known == hash && is_same(entry)) {
             entry.count = entry.count.saturating_add(1);
             entry.last_ms = now_ms;
@@ -36,6 +36,7 @@ impl Refused {
             device_flag: flag,
             reason: code,
             cause,
+            detail,
             peer: c.peer.to_owned(),
             first_ms: now_ms,
             last_ms: now_ms,
@@ -78,7 +79,7 @@ mod tests {
             client_key: "",
             peer: "192.0.2.1:7",
         };
-        refused.note(&c, Reason::AUTH_FAIL, Cause::WrongToken, now_ms);
+        refused.note(&c, Reason::AUTH_FAIL, (Cause::WrongToken, String::new()), now_ms);
     }
 
     #[test]

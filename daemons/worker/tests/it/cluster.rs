@@ -215,7 +215,7 @@ impl State {
             return pb::EditReply { result: pb::EditResult::Conflict.into(), version, time_ms: 0 };
         }
         let mut edited = BytesMut::from(&encode_changed(&Message { payload: &r.payload, ..message }, Some(1))[..]);
-        Edited { version: version + 1, time_ms: 5, request }.encode(&mut edited);
+        Edited { version: version + 1, time_ms: 5, request, change: pb::MessageChange::Unspecified }.encode(&mut edited);
         *bytes = edited.to_vec();
         self.edits += 1;
         pb::EditReply { result: pb::EditResult::Done.into(), version: version + 1, time_ms: 5 }

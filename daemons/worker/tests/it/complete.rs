@@ -57,7 +57,7 @@ async fn begun_in(id: &str, kind: u32, payload: &[u8]) -> Bench {
         stream_no: "",
         payload,
     };
-    let row = pb::StreamRow { channel: Some(channel.clone()), from_uid: "bot".into(), message_id: 7 };
+    let row = pb::StreamRow { channel: Some(channel.clone()), from_uid: "bot".into(), message_id: 7, deleted: false };
     {
         let mut cluster = cluster.0.lock();
         cluster.features = to_reply(EDITS);
@@ -73,7 +73,7 @@ impl Bench {
     /// Ends a stream with this text. Returns the message id and version in the edit notice for clients.
     async fn end_of(&self, client_msg_no: &str, text: &str) -> Option<(i64, u32)> {
         let of = pb::EventsOf { channel: Some(self.channel.clone()), client_msg_no: client_msg_no.into() };
-        let grown = complete(&self.data, &Ending { of, text: text.into() }).await.unwrap()?;
+        let grown = complete(&self.data, &Ending { of, text: text.into(), failed: false }).await.unwrap()?;
         // Other clients get the message as it is stored.
         assert_eq!((grown.message_seq, grown.timestamp_s), (1, 1_700_000_000));
         assert_eq!(Message::decode(&grown.message).unwrap().payload, self.stored().0.as_bytes());

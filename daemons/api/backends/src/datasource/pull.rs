@@ -30,6 +30,10 @@ use crate::hooks::Back;
 use crate::limits::{PULL_DEADLINE, PULLS_MAX, PULLS_WAITING_MAX};
 use crate::webhook::sender::SenderError;
 
+pub use readers::ReaderPulls;
+
+mod readers;
+
 static FAILURES: RateLimited = RateLimited::every(Duration::from_secs(5));
 
 /// Request of a worker for the data of one channel.
@@ -86,6 +90,11 @@ pub fn open(config: &wk_config::Datasource, back: Back, last: LastAnswer) -> Res
 }
 
 impl PullWorker {
+    /// Creates the counterpart for the port for clients.
+    pub fn for_readers(&self, node: Arc<dyn Node>) -> Arc<ReaderPulls> {
+        ReaderPulls::new(Rows { source: self.source.clone(), kinds: self.kinds.clone(), node, last: self.last.clone() })
+    }
+
     /// Runs until it is dropped. When this process ends, the workers repeat unanswered requests to the next api process.
     pub async fn run(mut self, node: Arc<dyn Node>) {
         let rows = Arc::new(Rows { source: self.source, kinds: self.kinds, node, last: self.last });

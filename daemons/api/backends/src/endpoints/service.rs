@@ -17,8 +17,8 @@ use wk_rpc::CallError;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
 use wk_rpc::status::with_code;
 
-use super::Endpoints;
 use super::letters::Again;
+use super::{Endpoints, offline_letters};
 
 /// The gRPC service. Clones share its state. It answers `NotReady` until the endpoints are set.
 #[derive(Clone, Default)]
@@ -113,9 +113,14 @@ impl Webhooks for EndpointService {
     async fn dead(&self, request: Request<cluster::DeadRequest>) -> Result<Response<cluster::DeadReply>, Status> {
         let request = request.into_inner();
         let (parts, name) = (self.parts()?, request.endpoint.clone());
-        let reply = parts.letters.read(request).await.map_err(status)?;
+        let mut reply = parts.letters.read(request).await.map_err(status)?;
         if reply.count == 0 {
             self.of(&name)?;
+        }
+        for letter in &mut reply.letters {
+            if let Some(cluster::dead_letter::What::Body(body)) = &mut letter.what {
+                *body = offline_letters::refreshed(&*parts.letters, &letter.event, body).await.map_err(status)?.unwrap_or_default();
+            }
         }
         Ok(Response::new(reply))
     }

@@ -3,11 +3,12 @@
 //! A worker keeps a notice until the api *settles* (acknowledges) it. The api does so when the backend has accepted the notice. If that takes more
 //! than 250 ms, the api stores the notice in the cluster's *spool* and settles it then. So no worker waits for a backend, and a notice survives the
 //! crash of any process. Each endpoint has a [`queue`] for each event that it wants. [`body`] builds the requests, [`batch`] handles the results, and
-//! [`store`] keeps notices that have to wait.
+//! [`store`] keeps notices that have to wait, and [`refresh`] keeps them current.
 
 mod batch;
 mod body;
 mod queue;
+pub(crate) mod refresh;
 mod store;
 
 use std::sync::Arc;
@@ -140,6 +141,7 @@ impl Queues {
                 let mut queue =
                     NoticeQueue::new((event, rules, config.refusals_max), incoming, store, Arc::clone(endpoint), metrics.clone());
                 queue.bug = self.bug;
+                queue.unread_for = config.offline_after.map_or(refresh::UNREAD_FOR, |after| after.min(refresh::UNREAD_FOR));
                 tasks.spawn(queue.run(stop.clone()));
             }
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::time::{MissedTickBehavior, interval};
 use wk_business::config::{self, Address};
 use wk_business::text::without_secrets;
-use wk_config::events::{MSG_NOTIFY, MSG_OFFLINE, USER_ONLINE_STATUS};
+use wk_config::events::{MSG_NOTIFY, MSG_OFFLINE, MSG_UPDATED, USER_ONLINE_STATUS};
 use wk_journal::spool::Spool;
 use wk_journal::{Failure, Following, Lag, Registered, Replay, Scope, Trouble};
 use wk_proto::api::v1 as pb;
@@ -135,7 +135,12 @@ impl RunningWebhooks {
             (pb::EndpointState::Ok, refusal)
         };
         let settings = &endpoint.settings;
-        let wanted = [(MSG_NOTIFY, settings.notify), (MSG_OFFLINE, settings.offline), (USER_ONLINE_STATUS, settings.online)];
+        let wanted = [
+            (MSG_NOTIFY, settings.notify),
+            (MSG_OFFLINE, settings.offline),
+            (USER_ONLINE_STATUS, settings.online),
+            (MSG_UPDATED, settings.updated),
+        ];
         Ok(pb::Endpoint {
             name: settings.name.clone(),
             url: shown(&settings.address),
@@ -190,7 +195,7 @@ fn now_ms() -> u64 {
     u64::try_from(unix_ms()).unwrap_or(0)
 }
 
-const NO_MESSAGES: &str = "this endpoint does not want msg.notify";
+const NO_MESSAGES: &str = "this endpoint does not want msg.notify or msg.updated";
 
 #[tonic::async_trait]
 impl Endpoints for RunningWebhooks {

@@ -46,6 +46,7 @@ pub(super) fn settings(name: &str) -> config::Endpoint {
         keys: Vec::new(),
         batch: false,
         keep_for: Duration::from_secs(60),
+        updated: false,
     }
 }
 
@@ -92,7 +93,8 @@ async fn messages_travel_as_an_array() {
     let targets: Vec<_> = bodies.iter().map(|(agent, replayed, _)| (*agent, *replayed)).collect();
     assert_eq!(targets, [(false, false), (true, true)], "agent channels have a target of their own");
     assert_eq!(metrics.webhook_messages.get(), 3);
-    let wants = |kind| consumer.wants(&pb::ChannelRef { id: "g".into(), r#type: kind });
+    let wants =
+        |kind| consumer.wants(&pb::JournalEntry { channel: Some(pb::ChannelRef { id: "g".into(), r#type: kind }), ..Default::default() });
     assert!(wants(2) && !wants(1));
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use wk_config::events::{DEFAULT_ENDPOINT, MSG_NOTIFY, MSG_OFFLINE, USER_ONLINE_STATUS};
+use wk_config::events::{DEFAULT_ENDPOINT, MSG_NOTIFY, MSG_OFFLINE, MSG_UPDATED, USER_ONLINE_STATUS};
 use wk_config::signing;
 
 use super::{ConfigError, checked};
@@ -24,6 +24,8 @@ pub struct Webhook {
     /// Age of the oldest messages that can be sent again. 0: messages are not kept for this purpose, so only those that are still in the journal can
     /// be sent again.
     pub replay_for: Duration,
+    /// `webhook.offlineAfter`: time after which an unacknowledged message is reported as `msg.offline`.
+    pub offline_after: Option<Duration>,
 }
 
 /// A backend that receives events.
@@ -37,6 +39,8 @@ pub struct Endpoint {
     pub agent_url: Option<String>,
     /// The endpoint wants `msg.notify`.
     pub notify: bool,
+    /// The endpoint wants `msg.updated`.
+    pub updated: bool,
     /// The endpoint wants `msg.offline`.
     pub offline: bool,
     /// The endpoint wants `user.onlinestatus`.
@@ -101,6 +105,7 @@ impl Webhook {
             push_interval: webhook.msg_notify_event_push_interval,
             batch_messages: count(webhook.msg_notify_event_count_per_push).max(1),
             refusals_max: webhook.msg_notify_event_retry_max_count.0,
+            offline_after: webhook.offline_after.filter(|time| !time.is_zero()),
             replay_for: webhook.replay_for.unwrap_or(if webhook.endpoints.is_empty() { Duration::ZERO } else { REPLAY_FOR }),
         })
     }
@@ -123,6 +128,7 @@ fn default(config: &wk_config::Config) -> Result<Option<Endpoint>, ConfigError> 
         address,
         agent_url,
         notify: webhook.wants(MSG_NOTIFY),
+        updated: webhook.wants(MSG_UPDATED),
         offline: webhook.wants(MSG_OFFLINE),
         online: webhook.wants(USER_ONLINE_STATUS),
         types: Types::ALL,
@@ -142,6 +148,7 @@ fn further(number: usize, endpoint: &wk_config::Endpoint) -> Result<Endpoint, Co
         },
         agent_url: None,
         notify: endpoint.wants(MSG_NOTIFY),
+        updated: endpoint.wants(MSG_UPDATED),
         offline: endpoint.wants(MSG_OFFLINE),
         online: endpoint.wants(USER_ONLINE_STATUS),
         types: Types::of(&endpoint.channel_types),

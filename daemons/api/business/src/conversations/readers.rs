@@ -4,13 +4,14 @@ use std::collections::HashSet;
 
 use tokio::join;
 use wk_proto::cluster::v1 as pb;
-use wk_types::ChannelKey;
 use wk_types::channel::{Source, source};
+use wk_types::{ChannelKey, ChannelType};
 
 use super::{NOT_READ, Position, answers, head_of, is_chat, recent, row_query};
 use crate::access::check_writer;
+use crate::beginnings;
 use crate::dto::{CountReaders, CountedReaders, Reader, Readers, ReadersOfMessage};
-use crate::error::{ApiError, internal};
+use crate::error::{ApiError, Code, internal};
 use crate::history::{reference, strict_log};
 use crate::limits::{COUNTED_MESSAGES_MAX, READERS_MAX, READERS_PAGE};
 use crate::node::{Node, NodeError};
@@ -35,8 +36,40 @@ pub async fn count_readers(node: &dyn Node, request: CountReaders) -> Result<Cou
     count_readers_in(node, &channel, request).await
 }
 
-/// Like [`count_readers`], for a channel that the user may read.
-pub async fn count_readers_in(node: &dyn Node, channel: &ChannelKey, request: CountReaders) -> Result<CountedReaders, ApiError> {
+/// Like [`count_readers`], for `login_uid` on the port for clients, who may read the channel.
+pub async fn count_readers_for_user(node: &dyn Node, channel: &ChannelKey, request: CountReaders) -> Result<CountedReaders, ApiError> {
+    check_has_readers(channel)?;
+    let start = beginnings::of_one(node, &request.login_uid, channel).await.map_err(|err| internal(NOT_READ, &err))?;
+    let mut counted = count_readers_in(node, channel, request).await?;
+    counted.messages.retain(|message| message.message_seq > start);
+    Ok(counted)
+}
+
+/// Refuses temporary channels. Their members are the receivers of a command, who may be strangers to each other.
+fn check_has_readers(channel: &ChannelKey) -> Result<(), ApiError> {
+    if channel.kind == ChannelType::TEMP {
+        return Err(ApiError::Coded(Code::NotAMember, "channels of type 8 do not show their members".into()));
+    }
+    Ok(())
+}
+
+/// Hides the messages up to `start`, which belong to an erased user with the same uid. Until there is a newer one, the chat looks unused.
+fn hide_before(page: &mut Readers, start: u32) {
+    if start == 0 {
+        return;
+    }
+    let newer = page.last_msg_seq.saturating_sub(start);
+    for member in &mut page.members {
+        member.read_to_msg_seq = member.read_to_msg_seq.filter(|_| newer > 0).map(|seq| if seq > start { seq } else { 0 });
+        member.unread = member.unread.filter(|_| newer > 0).map(|unread| unread.min(newer));
+        member.joined_after_msg_seq = member.joined_after_msg_seq.filter(|seq| *seq > start);
+    }
+    if newer == 0 {
+        page.last_msg_seq = 0;
+    }
+}
+
+async fn count_readers_in(node: &dyn Node, channel: &ChannelKey, request: CountReaders) -> Result<CountedReaders, ApiError> {
     if request.message_seqs.len() > COUNTED_MESSAGES_MAX {
         return Err(ApiError::Refused(format!("message_seqs: at most {COUNTED_MESSAGES_MAX}").into()));
     }
@@ -67,7 +100,10 @@ pub async fn page_for_user(
     limit: u32,
     person_allow_on: bool,
 ) -> Result<Readers, ApiError> {
-    let mut page = page(node, channel, after, limit).await.map_err(|err| internal(NOT_READ, &err))?;
+    check_has_readers(channel)?;
+    let failed = |err| internal(NOT_READ, &err);
+    let (mut page, start) = tokio::try_join!(page(node, channel, after, limit), beginnings::of_one(node, uid, channel)).map_err(failed)?;
+    hide_before(&mut page, start);
     if matches!(source(channel.kind, &channel.id), Source::Fixed(_)) {
         let may_write = check_writer(node, uid, channel, person_allow_on).await.is_ok();
         for partner in page.members.iter_mut().filter(|member| member.uid != uid) {
@@ -109,25 +145,27 @@ async fn of(node: &dyn Node, channel: &ChannelKey, uids: Vec<String>) -> Result<
     let online = online.map(|conns| conns.into_iter().map(|conn| conn.uid).collect::<HashSet<_>>());
     let mut answers = answers?.into_iter();
     let last = answers.next().map_or(0, |answer| u32::try_from(answer.number).unwrap_or(u32::MAX));
-    let rows: Vec<(String, Option<Position>)> =
-        uids.into_iter().zip(answers.map(|answer| answer.conversation.and_then(position))).collect();
-    let floor = |position: Option<Position>| position.map_or(last, |position| position.read.max(position.deleted));
-    let heads = recent(node, &rows, |(uid, position)| head_of(uid, channel, floor(*position)), 0).await?;
-    let reader = |((uid, position), recent): ((String, Option<Position>), pb::Recent)| {
+    let rows: Vec<(String, Option<pb::Conversation>)> =
+        uids.into_iter().zip(answers.map(|answer| answer.conversation.filter(is_chat))).collect();
+    let floor = |row: &Option<pb::Conversation>| row.as_ref().map_or(last, |row| row.read.max(row.deleted));
+    let heads = recent(node, &rows, |(uid, row)| head_of(uid, channel, floor(row)), 0).await?;
+    let reader = |((uid, row), recent): ((String, Option<pb::Conversation>), pb::Recent)| {
         let head = recent.head.unwrap_or_default();
         Reader {
             online: online.as_ref().map(|online| online.contains(&uid).into()),
-            read_to_msg_seq: position.map(|position| position.read_to(&head)),
-            unread: position.map(|position| position.unread(&head)),
+            read_to_msg_seq: row.as_ref().map(|row| receipt(row, &head)),
+            joined_after_msg_seq: row.as_ref().map(|row| row.joined).filter(|joined| *joined > 0),
+            unread: row.map(|row| Position { read: row.read, deleted: row.deleted }.unread(&head)),
             uid,
         }
     };
     Ok((rows.into_iter().zip(heads).map(reader).collect(), last))
 }
 
-/// Position of a user in a conversation. `None`: the user does not see the conversation.
-fn position(row: pb::Conversation) -> Option<Position> {
-    is_chat(&row).then_some(Position { read: row.read, deleted: row.deleted })
+/// Newest sequence that a member has read or written since joining. 0: none.
+fn receipt(row: &pb::Conversation, head: &pb::Head) -> u32 {
+    let newest = row.seen.unwrap_or(row.read).max(head.own);
+    if newest > row.joined { newest } else { 0 }
 }
 
 #[cfg(test)]

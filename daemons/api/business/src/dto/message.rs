@@ -4,6 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Serialize, Serializer};
 use wk_link::record::Stored;
+use wk_proto::cluster::v1::MessageChange;
 use wk_types::{ChannelType, SYSTEM_UID};
 
 use super::{Status, StreamFields};
@@ -64,6 +65,9 @@ pub struct MessageResp {
     /// Whether a client sent the message, and not a backend.
     #[serde(skip)]
     pub is_from_client: bool,
+    /// Who made the last edit. Unspecified: nobody, or it is not known.
+    #[serde(skip)]
+    pub change: MessageChange,
 }
 
 /// Answer about one message. COMPAT: a missing message is answered with HTTP 200 and the status 404 in the body.
@@ -110,6 +114,7 @@ impl MessageResp {
             version: stored.edited.map(|edited| edited.version.to_string()),
             updated_at_ms: stored.edited.map(|edited| edited.time_ms),
             is_from_client: message.client_seq != 0,
+            change: stored.edited.map(|edited| edited.change).unwrap_or_default(),
         }
     }
 }

@@ -25,10 +25,13 @@ pub struct Reader {
     /// 0 or 1. Missing: it is not known at this moment.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub online: Option<u8>,
-    /// Sequence up to which the user has read. Sending a message counts as reading up to it. This field and `unread` are missing if the user has no
+    /// Sequence up to which the user has read. Sending a message counts as reading up to it; joining does not. This field and `unread` are missing if the user has no
     /// conversation with this channel.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_to_msg_seq: Option<u32>,
+    /// Last sequence of the channel when the user joined it. The user is no reader of messages up to it. Missing: 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub joined_after_msg_seq: Option<u32>,
     /// Number of unread messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unread: Option<u32>,

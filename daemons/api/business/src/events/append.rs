@@ -5,9 +5,11 @@ use std::time::Duration;
 use tokio::time::timeout;
 use wk_link::item::{Event, Refused};
 use wk_proto::cluster::v1 as pb;
+use wk_proto::events::{FINISH, MAIN, change_open_streams};
 use wk_rpc::clock::monotonic_ms;
 use wk_telemetry::RateLimited;
 use wk_types::channel::internal_id;
+use wk_types::features::CHANGES;
 use wk_types::limits::{ID_BYTES_MAX, STREAM_BYTES_MAX};
 use wk_types::{ChannelKey, ChannelType, MessageId, SYSTEM_UID};
 
@@ -49,8 +51,8 @@ pub async fn append(node: &dyn Node, request: MessageEvent) -> Result<TakenEvent
     };
     let event_type = request.event_type.trim();
     let key = match request.event_key.trim() {
-        _ if event_type.eq_ignore_ascii_case("stream.finish") => "__finish__",
-        "" => "main",
+        _ if event_type.eq_ignore_ascii_case("stream.finish") => FINISH,
+        "" => MAIN,
         key => key,
     };
     let id = request.event_id.trim();
@@ -160,6 +162,7 @@ pub(super) async fn stream_of(node: &dyn Node, client_msg_no: &str) -> Result<Op
 }
 
 /// Stores the channel, sender and id of a stream message under its client number, so that events need not name sender and message.
+/// `is_awaited`: phones get the message only at its end, so the node ends it if the backend does not ([`super::idle`]).
 ///
 /// # Errors
 /// [`NodeError`]. The call can be repeated.
@@ -169,10 +172,13 @@ pub async fn register(
     from_uid: &str,
     client_msg_no: &str,
     message_id: MessageId,
+    is_awaited: bool,
 ) -> Result<(), NodeError> {
     if !node.takes_events() {
         return Ok(());
     }
-    let row = pb::StreamRow { channel: Some(reference(channel)), from_uid: from_uid.to_owned(), message_id };
-    node.propose(vec![row.put(client_msg_no)]).await
+    let row = pb::StreamRow { channel: Some(reference(channel)), from_uid: from_uid.to_owned(), message_id, deleted: false };
+    let listed =
+        (is_awaited && node.features() >= CHANGES).then(|| change_open_streams(pb::command::Change::Add, vec![client_msg_no.to_owned()]));
+    node.propose([row.put(client_msg_no)].into_iter().chain(listed).collect()).await
 }

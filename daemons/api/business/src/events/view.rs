@@ -2,7 +2,8 @@
 
 use serde::Deserialize;
 use wk_proto::cluster::v1 as pb;
-use wk_proto::cluster::v1::EventStatus;
+use wk_proto::cluster::v1::{EventStatus, MessageChange};
+use wk_proto::events::{FINISH, MAIN};
 use wk_types::channel::internal_id;
 use wk_types::{ChannelKey, ChannelType};
 
@@ -15,9 +16,6 @@ use crate::node::{Node, NodeError};
 use crate::room;
 use crate::sending::SETTING_STREAM;
 
-/// Key of `stream.finish`.
-const FINISH: &str = "__finish__";
-
 /// Selects the stream messages of a channel.
 pub fn streams<'a>(
     channel: &'a ChannelKey,
@@ -27,24 +25,35 @@ pub fn streams<'a>(
     messages.iter_mut().filter(move |message| is_stream(message)).map(move |message| (channel, message))
 }
 
-/// Adds the current state of its events to each stream message. Snapshots are included if `mode` is `full` or empty.
+/// Adds the current state of its events to each stream message. Snapshots are included if `mode` is `full` or empty. On the port for
+/// clients, private keys are left out.
 pub async fn fill(node: &dyn Node, mut streams: Vec<(&ChannelKey, &mut MessageResp)>, mode: &str) -> Result<(), NodeError> {
     let full = matches!(mode.trim().to_lowercase().as_str(), "" | "full");
-    let mut bytes = 0;
+    let values_max = Some(EVENTS_BYTES_MAX.min(room::bytes_max()) as u64);
+    let mut budget = pb::EventsRequest { of: Vec::new(), values_max, public: room::is_for_client() };
     for part in streams.chunks_mut(STREAMS_AT_ONCE) {
-        let names: Vec<_> = part.iter().map(|(channel, message)| name(channel, &message.client_msg_no)).collect();
-        let found = room::read(|| current(node, names.clone()), |all: &Vec<pb::Events>| all.iter().map(size).sum()).await?;
-        for ((_, message), events) in part.iter_mut().zip(found) {
+        let of = part.iter().map(|(channel, message)| name(channel, &message.client_msg_no)).collect();
+        let request = pb::EventsRequest { of, ..budget };
+        let found = room::read(|| current(node, request.clone()), |all: &Vec<pb::Events>| all.iter().map(size).sum()).await?;
+        for ((_, message), mut events) in part.iter_mut().zip(found) {
             if !events.keys.is_empty() && has_foreign_number(node, message).await? {
                 continue;
             }
-            bytes += size(&events);
-            let texts = bytes <= EVENTS_BYTES_MAX.min(room::bytes_max());
-            let fields = fields(&message.client_msg_no, events, full && texts, texts);
+            budget.fit(&mut events);
+            if budget.public {
+                hide_private(&mut events);
+            }
+            let fields = fields(&message.client_msg_no, events, full);
             message.stream = fields.filter(|fields| !is_replaced(message, fields)).map(Box::new);
         }
     }
     Ok(())
+}
+
+/// Removes private keys. Of those that end the message, only the status stays.
+fn hide_private(events: &mut pb::Events) {
+    events.keys.retain(|key| !key.is_private() || matches!(&*key.key, MAIN | FINISH));
+    events.keys.iter_mut().filter(|key| key.is_private()).for_each(|key| key.error.clear());
 }
 
 /// Whether a client has given its message the number of another stream. Otherwise any member could read a recalled answer in this way.
@@ -56,14 +65,17 @@ async fn has_foreign_number(node: &dyn Node, message: &MessageResp) -> Result<bo
     Ok(stream.is_some_and(|stream| stream.message_id != 0 && stream.message_id != message.message_id))
 }
 
-/// True when a backend has edited a stream after its end. Apps show the text of a stream instead of the payload, so the text must be removed.
+/// True when a backend or a user has edited the message of a stream. Apps show the text of a stream instead of the payload, so the text must be removed.
 fn is_replaced(message: &MessageResp, fields: &StreamFields) -> bool {
     #[derive(Deserialize)]
     struct Shown {
         content: String,
     }
-    // When a stream ends, the node itself edits the message, with the text as `content`. After a `stream.finish`, the text may be longer than this
-    // `content`.
+    if message.change != MessageChange::Unspecified {
+        return message.change != MessageChange::StreamEnd;
+    }
+    // Edits from before feature level 7 do not say who made them. When a stream ends, the node itself edits the message, with the text as `content`.
+    // After a `stream.finish`, the text may be longer than this `content`.
     let shows = |Shown { content }: Shown| {
         let (content, text) = (content.as_bytes(), &*fields.stream_data);
         content == text || fields.end == 0 && !content.is_empty() && text.starts_with(content)
@@ -76,7 +88,7 @@ fn has_ended(fields: &StreamFields) -> bool {
 }
 
 fn size(events: &pb::Events) -> usize {
-    events.keys.iter().map(|key| key.text.len() + key.payload.len() + key.snapshot.len()).sum()
+    usize::try_from(events.value_bytes()).unwrap_or(usize::MAX)
 }
 
 fn name(channel: &ChannelKey, client_msg_no: &str) -> pb::EventsOf {
@@ -86,18 +98,21 @@ fn name(channel: &ChannelKey, client_msg_no: &str) -> pb::EventsOf {
 }
 
 /// Reads the current state of streams. Streams that have not ended are read from the owner of their channel.
-async fn current(node: &dyn Node, names: Vec<pb::EventsOf>) -> Result<Vec<pb::Events>, NodeError> {
-    let mut all = node.events(names.clone()).await?;
+async fn current(node: &dyn Node, request: pb::EventsRequest) -> Result<Vec<pb::Events>, NodeError> {
+    let mut all = node.events(request.clone()).await?;
     let mut open: Vec<usize> = all.iter().enumerate().filter(|(_, events)| !events.are_over()).map(|(place, _)| place).collect();
     if open.is_empty() {
         return Ok(all);
     }
-    let of = |places: &[usize]| places.iter().filter_map(|place| names.get(*place).cloned()).collect::<Vec<_>>();
+    let of =
+        |places: &[usize]| pb::EventsRequest { of: places.iter().filter_map(|place| request.of.get(*place).cloned()).collect(), ..request };
     let running = node.running_events(of(&open)).await;
     let mut running = running.into_iter();
     open.retain(|place| match (running.next(), all.get_mut(*place)) {
         (Some(events), Some(stored)) if !events.keys.is_empty() => {
-            *stored = events;
+            if !events.omitted || stored.omitted || stored.keys.is_empty() {
+                *stored = events;
+            }
             false
         }
         // The stream may have ended since it was read, and left the owner's memory. Then it is read again.
@@ -114,19 +129,14 @@ async fn current(node: &dyn Node, names: Vec<pb::EventsOf>) -> Result<Vec<pb::Ev
     Ok(all)
 }
 
-/// Whether a stream message is still open. It ends when its key `main` ends, or with `stream.finish`. Other keys, such as those of tool calls, may
-/// stay open for ever.
+/// Whether a stream message is still open, see [`pb::Events::is_finished`].
 pub async fn is_open(node: &dyn Node, channel: &ChannelKey, client_msg_no: &str) -> Result<bool, NodeError> {
-    let events = current(node, vec![name(channel, client_msg_no)]).await?;
-    Ok(!events.iter().all(is_finished))
+    let request = pb::EventsRequest { of: vec![name(channel, client_msg_no)], values_max: Some(0), public: false };
+    Ok(!current(node, request).await?.iter().all(pb::Events::is_finished))
 }
 
-fn is_finished(events: &pb::Events) -> bool {
-    events.are_over() || events.keys.iter().any(|key| matches!(&*key.key, "main" | FINISH) && key.status().is_over())
-}
-
-/// Stream fields of a message. `None`: it has no events. `texts`: include the current value of `main`.
-fn fields(client_msg_no: &str, mut events: pb::Events, snapshots: bool, texts: bool) -> Option<StreamFields> {
+/// Stream fields of a message. `None`: it has no events.
+fn fields(client_msg_no: &str, mut events: pb::Events, snapshots: bool) -> Option<StreamFields> {
     if events.keys.is_empty() {
         return None;
     }
@@ -148,10 +158,10 @@ fn fields(client_msg_no: &str, mut events: pb::Events, snapshots: bool, texts: b
         let error = key.error.clone();
         let name = key.key.clone();
         let snapshot = snapshot(key);
-        if name == "main" {
+        if name == MAIN {
             fields.end = status.is_over().into();
             (fields.end_reason, fields.error) = (end_reason, error.clone());
-            fields.stream_data = snapshot.as_ref().filter(|_| texts).map(data).unwrap_or_default();
+            fields.stream_data = snapshot.as_ref().map(data).unwrap_or_default();
         }
         meta.last_msg_event_seq = meta.last_msg_event_seq.max(seq);
         meta.open_event_count += usize::from(status == EventStatus::Open);
@@ -214,7 +224,11 @@ pub async fn sync(node: &dyn Node, request: EventSync) -> Result<SyncedEvents, A
     let number = request.client_msg_no.trim();
     let read = async {
         let channel = channel_of(node, &request).await?;
-        let stored = node.events(vec![name(&channel, number)]).await?.pop().unwrap_or_default();
+        let stored = node
+            .events(pb::EventsRequest { of: vec![name(&channel, number)], ..pb::EventsRequest::default() })
+            .await?
+            .pop()
+            .unwrap_or_default();
         Ok(if is_text_replaced(node, &channel, number, &stored).await? { pb::Events::default() } else { stored })
     };
     let stored = read.await.map_err(|err: NodeError| internal("加载事件失败！", &err))?;
@@ -223,7 +237,7 @@ pub async fn sync(node: &dyn Node, request: EventSync) -> Result<SyncedEvents, A
         stored.keys.into_iter().filter(|key| key.seq > from && (only.is_empty() || key.key == only)).collect();
     keys.sort_unstable_by_key(|key| key.seq);
     let is_shown = |key: &pb::EventKey| request.include_private == 1 || !matches!(&*key.visibility, "private" | "restricted");
-    let mut events: Vec<SyncedEvent> = keys.into_iter().take(limit + 1).filter(is_shown).map(event).collect();
+    let mut events: Vec<SyncedEvent> = keys.into_iter().filter(is_shown).take(limit + 1).map(event).collect();
     let more = events.len() > limit;
     events.truncate(limit);
     Ok(SyncedEvents {
@@ -236,11 +250,17 @@ pub async fn sync(node: &dyn Node, request: EventSync) -> Result<SyncedEvents, A
     })
 }
 
-/// Reads the message of a stream, and returns whether a backend has replaced or recalled its text.
+/// Reads the message of a stream, and returns whether its text was replaced, recalled or deleted.
 async fn is_text_replaced(node: &dyn Node, channel: &ChannelKey, client_msg_no: &str, events: &pb::Events) -> Result<bool, NodeError> {
-    let Some(fields) = fields(client_msg_no, events.clone(), false, true).filter(has_ended) else { return Ok(false) };
+    let Some(fields) = fields(client_msg_no, events.clone(), false) else { return Ok(false) };
     let stream = stream_of(node, client_msg_no).await?.filter(|stream| stream.message_id != 0);
     let Some(stream) = stream.filter(|stream| stream.channel == Some(reference(channel))) else { return Ok(false) };
+    if stream.deleted {
+        return Ok(true);
+    }
+    if !has_ended(&fields) {
+        return Ok(false);
+    }
     let request = pb::FindRequest { channel: stream.channel, message_ids: vec![stream.message_id], ..pb::FindRequest::default() };
     let found = room::read(|| node.find(request.clone()), |reply: &pb::FindReply| reply.records.len()).await?;
     Ok(decode_page(channel, &found.records)?.first().is_some_and(|message| is_replaced(message, &fields)))

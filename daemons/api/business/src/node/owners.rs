@@ -16,7 +16,7 @@ use tonic::{Code as GrpcCode, Response, Status};
 use wk_proto::cluster::v1::admin_client::AdminClient;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::cluster::v1::{
-    ChannelRef, Code, Command, Events, EventsOf, EventsRequest, LogReply, LogRequest, NodesReply, NodesRequest, StatusReply, StatusRequest,
+    ChannelRef, Code, Command, Events, EventsRequest, LogReply, LogRequest, NodesReply, NodesRequest, StatusReply, StatusRequest,
 };
 use wk_proto::gateway::v1::gateway_admin_client::GatewayAdminClient;
 use wk_proto::gateway::v1::{ConnectionsReply, ConnectionsRequest};
@@ -300,8 +300,7 @@ impl Owners {
     }
 
     /// Reads the current state of streams in one channel. If the answer reaches its size limit, it has only the first streams.
-    pub async fn events(&self, channel_id: &str, streams: Vec<EventsOf>) -> Result<Vec<Events>, OwnerError> {
-        let request = EventsRequest { of: streams };
+    pub async fn events(&self, channel_id: &str, request: EventsRequest) -> Result<Vec<Events>, OwnerError> {
         let call = |channel| {
             let request = request.clone();
             async move { channel_client(channel).events(request).await }

@@ -7,6 +7,7 @@
 //! - [`advice`] suggests what to do about a refused message.
 
 mod advice;
+pub(super) mod edit_mark;
 mod list;
 mod look;
 mod named;
@@ -110,6 +111,7 @@ pub(super) fn routes() -> Router<Pages> {
     Router::new()
         .route("/web/messages", get(list::show))
         .route("/web/messages/delete", post(orders::delete))
+        .route("/web/messages/recall", post(orders::recall))
         .route("/web/messages/{id}", get(show))
 }
 

@@ -52,6 +52,7 @@ sentences! {
     SetList { list, channel, users } = "replaced the {list} of {channel} by {users}", "将 {channel} 的{list}替换为 {users}";
     EmptyList { list, channel } = "emptied the {list} of {channel}", "清空 {channel} 的{list}";
     KeepMessages { channel, with } = "changed how long messages of {channel} are kept{with}", "更改 {channel} 的消息保留时间{with}";
+    RecallMessage { seq, sender, channel, id } = "recalled message {seq} of {sender} in {channel}{id}", "撤回 {channel} 中 {sender} 的消息 {seq}{id}";
     DeleteMessage { seq, sender, channel, id } = "deleted message {seq} of {sender} in {channel}{id}", "删除 {channel} 中 {sender} 的消息 {seq}{id}";
     DeleteMessages { channel, with } = "deleted messages of {channel}{with}", "删除 {channel} 的消息{with}";
     DeleteOldMessages { channel, days } = "deleted messages of {channel} that were older than {days} days", "删除 {channel} 中早于 {days} 天的消息";

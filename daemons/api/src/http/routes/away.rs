@@ -16,7 +16,6 @@ use wk_business::error::ApiError;
 use wk_business::limits::BODY_BYTES_MAX;
 use wk_business::metrics::ApiMetrics;
 use wk_business::node::gather;
-use wk_config::Secret;
 use wk_lifecycle::Home;
 use wk_rpc::TableWatch;
 use wk_telemetry::Metrics;
@@ -24,7 +23,7 @@ use wk_types::InstanceName;
 
 use super::system::{self, Intranet};
 use super::{Answer, Raw, before, clients, ok, read_or_malformed};
-use crate::http::auth::require_token;
+use crate::http::auth::{Guard, require_token};
 use crate::http::status::readiness_of_copy;
 use crate::limits::{CLIENT_EDIT_BYTES_MAX, PASSED_PATIENCE, PASSED_PROBE};
 use crate::proxy::{NODE, Port, Proxy};
@@ -34,8 +33,8 @@ use crate::proxy::{NODE, Port, Proxy};
 pub struct Away {
     /// Passes requests to the node that serves.
     pub proxy: Proxy,
-    /// The manager token, for requests that are answered here.
-    pub token: Secret,
+    /// Authentication of the requests that are answered here.
+    pub guard: Guard,
     /// Folder with the file that contains this node's addresses for clients.
     pub runtime_dir: Arc<PathBuf>,
     /// The node table.
@@ -71,7 +70,7 @@ pub fn router(port: Port, mut away: Away) -> Router {
     let probes =
         Router::new().route("/healthz", get(system::healthz)).route("/readyz", get(readyz)).layer(middleware::from_fn(before::cors));
     let own = match port {
-        Port::Http | Port::Https => probes.merge(ways(away.token.clone())).route("/health", get(probe)),
+        Port::Http | Port::Https => probes.merge(ways(away.guard.clone())).route("/health", get(probe)),
         Port::Manager => probes.route("/metrics", get(metrics)),
         Port::Demo => Router::new(),
         Port::Clients => {
@@ -88,10 +87,10 @@ pub fn router(port: Port, mut away: Away) -> Router {
 }
 
 /// Routes that return the addresses for clients. Every node answers them itself. They need the token, like all routes of the business API.
-fn ways(token: Secret) -> Router<Away> {
+fn ways(guard: Guard) -> Router<Away> {
     let ways =
         Router::new().route("/route", get(route)).route("/route/batch", post(route_batch)).layer(DefaultBodyLimit::max(BODY_BYTES_MAX));
-    ways.layer(middleware::from_fn_with_state(token, require_token)).layer(middleware::from_fn(before::cors))
+    ways.layer(middleware::from_fn_with_state(guard, require_token)).layer(middleware::from_fn(before::cors))
 }
 
 /// Checks whether requests can be forwarded. Returns the answer of the serving node, or 503 after a short timeout.
@@ -171,8 +170,8 @@ mod tests {
         let (registry, runtime_dir) = (Metrics::new(), Arc::new(folder.path().to_owned()));
         let metrics = ApiMetrics::new(&registry);
         let (proxy, table) = (Proxy::new(metrics.clone()), TableWatch::from_channel(watch::channel(Arc::default()).1));
-        let (token, me) = (Secret::new("secret"), "api@0".parse().unwrap());
-        (folder, router(port, Away { proxy, token, runtime_dir, table, me, metrics, registry }))
+        let (guard, me) = (Guard { token: wk_config::Secret::new("secret"), allowed_origins: [].into() }, "api@0".parse().unwrap());
+        (folder, router(port, Away { proxy, guard, runtime_dir, table, me, metrics, registry }))
     }
 
     /// The port for clients is public: nobody there has the manager token, and addresses of the internal network are not for everybody.

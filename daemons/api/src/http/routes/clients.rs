@@ -4,9 +4,11 @@
 //! Each handler decodes the request, replaces the user in it with the authenticated one, checks the channel with [`view`], and calls the
 //! function of the business route. So a client cannot send requests in the name of another user.
 
+use std::net::Ipv4Addr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::extract::{ConnectInfo, DefaultBodyLimit, Request, State};
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
@@ -14,8 +16,9 @@ use axum::routing::{MethodRouter, get, post};
 use axum::{Extension, Router};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use wk_business::access::{check_user, check_writer, readable, view};
+use wk_business::access::{self, View, check_user, check_writer, readable};
 use wk_business::changes::Author;
+use wk_business::client::Peer;
 use wk_business::conversations::{self, Turns, readers};
 use wk_business::dto::{
     Blob, ChannelName, ClearUnread, CommandSync, CommandSyncAck, ConversationSync, CountReaders, DeleteConversation, MessageResp,
@@ -27,29 +30,42 @@ use wk_business::threads::Threads;
 use wk_business::{changes, commands, history, plugins, room, sending};
 use wk_config::Secret;
 use wk_token::Keys;
-use wk_types::ChannelType;
+use wk_types::channel::CMD_SUFFIX;
+use wk_types::limits::ID_BYTES_MAX;
+use wk_types::{ChannelKey, ChannelType};
 
 use super::body::Strict;
 use super::query::Query;
 use super::system::{self, Intranet};
 use super::{Answer, Api, Raw, Shared, before, not_found, ok, read};
 use crate::http::status::readiness;
-use crate::limits::{CLIENT_BODY_BYTES_MAX, CLIENT_EDIT_BYTES_MAX, CLIENT_LISTS_MAX, CLIENT_PAGE, CLIENT_RECENTS, CLIENT_REQUESTS_MAX};
+use crate::limits::{
+    CLIENT_BODY_BYTES_MAX, CLIENT_EDIT_BYTES_MAX, CLIENT_LIST_PULL_AGE, CLIENT_LISTS_MAX, CLIENT_PAGE, CLIENT_PULL_AGE, CLIENT_RECENTS,
+    CLIENT_REQUESTS_MAX,
+};
 
+mod failed_logins;
 mod rates;
 
+use failed_logins::FailedLogins;
 use rates::{InFlight, Rates};
 
 /// `type` of a command in the payload of a message.
 const COMMAND: u8 = 99;
 
+const EDIT: &str = "/message/update";
+/// Burst of edits, as a multiple of `limits.messagesPerSecond`. Messages have the same.
+const EDIT_BURST_SECONDS: u32 = 5;
 /// Routes that read lists. A user may have only [`CLIENT_LISTS_MAX`] of these requests in flight.
 const LISTS: [&str; 2] = ["/conversation/sync", "/message/sync"];
 
 /// Data that [`know_user`] uses.
 struct Checks {
     keys: Keys,
+    failed_logins: FailedLogins,
     rates: Rates,
+    /// `None`: `limits.messagesPerSecond` is not set.
+    edits: Option<Rates>,
     requests: InFlight,
     lists: InFlight,
 }
@@ -62,15 +78,18 @@ struct User(String);
 pub fn router(api: &Api, threads: Threads) -> Router {
     let (bounds, turns) = (before::Bounds::of_clients(), Turns::new(api.metrics.conversations_cut.clone()));
     let api = Api::from(Shared { bounds, turns, threads, ..Shared::clone(api) });
+    let per_second = api.config.messages_per_second;
     let checks = Arc::new(Checks {
         keys: Keys::new(api.config.clients.secret.iter().map(Secret::expose)),
+        failed_logins: FailedLogins::default(),
         rates: Rates::default(),
+        edits: Duration::from_secs(1).checked_div(per_second).map(|every| Rates::new(every, per_second.saturating_mul(EDIT_BURST_SECONDS))),
         requests: InFlight::new(CLIENT_REQUESTS_MAX),
         lists: InFlight::new(CLIENT_LISTS_MAX),
     });
     let allowed = own().into_iter().filter(|(path, _)| !api.config.clients.deny.iter().any(|denied| denied == path));
     // An edit has its own limit, because a payload may be large.
-    let edits = api.config.clients.edit_for.map(|_| ("/message/update", post(update).layer(DefaultBodyLimit::max(CLIENT_EDIT_BYTES_MAX))));
+    let edits = api.config.clients.edit_for.map(|_| (EDIT, post(update).layer(DefaultBodyLimit::max(CLIENT_EDIT_BYTES_MAX))));
     let closed = allowed
         .chain(edits)
         .fold(Router::new(), |router, (path, handler)| router.route(path, handler))
@@ -102,8 +121,12 @@ fn own() -> [(&'static str, MethodRouter<Api>); 10] {
 
 /// Adds headers for web pages of all origins. Answers are not cached: edits and deletions change old ones.
 pub(super) async fn for_apps(request: Request, next: Next) -> Response {
+    let asked = request.headers().get(header::ACCESS_CONTROL_REQUEST_HEADERS).cloned();
     let mut response = before::cors(request, next).await;
     let headers = response.headers_mut();
+    // Tracing libraries add headers of their own. Allowing them is safe, because the port uses no cookies.
+    headers.extend(asked.map(|asked| (header::ACCESS_CONTROL_ALLOW_HEADERS, asked)));
+    headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("X-WK-Content-Epoch, Retry-After"));
     headers.insert(header::ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("7200"));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
@@ -113,17 +136,30 @@ pub(super) async fn for_apps(request: Request, next: Next) -> Response {
 /// open a login window.
 async fn know_user(State((api, checks)): State<(Api, Arc<Checks>)>, mut request: Request, next: Next) -> Response {
     let (uid, token) = credentials(request.headers()).filter(|(uid, _)| !api.config.is_manager(uid)).unwrap_or_default();
-    if let Err(err) = check_user(&*api.node, &uid, &token, &checks.keys).await {
-        return err.into_response();
+    let peer = request.extensions().get::<ConnectInfo<Peer>>().map_or(Ipv4Addr::UNSPECIFIED.into(), |info| info.0.0.ip());
+    let address = api.config.proxies.client(peer, request.headers());
+    if !checks.failed_logins.admits(address, (&uid, &token)) && !checks.keys.has_signed(&token) {
+        api.metrics.refused(Bound::User);
+        return ApiError::Coded(Code::Unavailable, "too many failed logins from this address".into()).into_response();
+    }
+    match check_user(&*api.node, &uid, &token, &checks.keys).await {
+        Ok(()) => checks.failed_logins.record(address, (&uid, &token), true),
+        Err(err) => {
+            if matches!(err, ApiError::Coded(Code::Unauthorized, _)) {
+                checks.failed_logins.record(address, (&uid, &token), false);
+            }
+            return err.into_response();
+        }
     }
     // Count only after the token was checked. Otherwise anybody could use up the rate limit of another user.
-    let begun = checks.rates.take(&uid).then(|| checks.requests.begin(&uid)).flatten();
+    let edits = checks.edits.as_ref().filter(|_| request.uri().path() == EDIT);
+    let begun = (checks.rates.take(&uid) && edits.is_none_or(|edits| edits.take(&uid))).then(|| checks.requests.begin(&uid)).flatten();
     let list = LISTS.contains(&request.uri().path()).then(|| checks.lists.begin(&uid));
     if begun.is_none() || matches!(list, Some(None)) {
         api.metrics.refused(Bound::User);
         return ApiError::Coded(Code::Unavailable, "too many requests of this user".into()).into_response();
     }
-    room::for_client();
+    room::for_client(&uid);
     request.extensions_mut().insert(User(uid.clone()));
     next.run(request).await
 }
@@ -145,6 +181,15 @@ async fn readyz(State(api): State<Api>) -> Response {
     system::ready_in_short(&readiness(api.gate.phase(), &api.table.get()))
 }
 
+/// Calls [`access::view`], after the backend was asked for the members if `datasource.pull` is set.
+async fn view(api: &Api, uid: &str, channel_id: &str, channel_type: u8) -> Result<View, ApiError> {
+    if let Some(pulls) = api.pulls.as_ref().filter(|_| (1..=ID_BYTES_MAX).contains(&channel_id.len()) && !channel_id.ends_with(CMD_SUFFIX))
+    {
+        pulls.refresh(std::iter::once(ChannelKey::new(channel_id, ChannelType(channel_type))), CLIENT_PULL_AGE).await;
+    }
+    access::view(&*api.node, uid, channel_id, channel_type).await
+}
+
 /// Limits the requested number of entries to [`CLIENT_PAGE`]. A request for 0 gets this maximum.
 fn at_most(asked: i64) -> i64 {
     if asked == 0 { CLIENT_PAGE.into() } else { asked.min(CLIENT_PAGE.into()) }
@@ -161,12 +206,16 @@ async fn list(State(api): State<Api>, Extension(User(uid)): Extension<User>, Raw
         ..asked
     };
     let found = conversations::sync(&*api.node, &api.turns, api.config.conversations_max, request).await?;
+    if let Some(pulls) = &api.pulls {
+        let channels: Vec<_> = found.iter().map(|one| ChannelKey::new(&*one.channel_id, ChannelType(one.channel_type))).collect();
+        pulls.refresh(channels.into_iter(), CLIENT_LIST_PULL_AGE).await;
+    }
     ok(&readable(&*api.node, &uid, found).await?)
 }
 
 async fn messages(State(api): State<Api>, Extension(User(uid)): Extension<User>, Raw(body): Raw) -> Answer {
     let asked: MessageSync = read(&body).await?;
-    let view = view(&*api.node, &uid, &asked.channel_id, asked.channel_type).await?;
+    let view = view(&api, &uid, &asked.channel_id, asked.channel_type).await?;
     let request = MessageSync { login_uid: uid.clone(), uid, limit: at_most(asked.limit), ..asked };
     ok(&history::sync_view(&*api.node, request, &view).await?)
 }
@@ -174,7 +223,7 @@ async fn messages(State(api): State<Api>, Extension(User(uid)): Extension<User>,
 async fn updates(State(api): State<Api>, Extension(User(uid)): Extension<User>, body: Result<Raw, ApiError>) -> Answer {
     let answer = async {
         let asked: MessageUpdates = read(&body?.0).await?;
-        let view = view(&*api.node, &uid, &asked.channel_id, asked.channel_type).await?;
+        let view = view(&api, &uid, &asked.channel_id, asked.channel_type).await?;
         let request = MessageUpdates { login_uid: uid, limit: asked.limit.min(CLIENT_PAGE), ..asked };
         changes::list_view(&*api.node, request, &view).await
     };
@@ -183,7 +232,7 @@ async fn updates(State(api): State<Api>, Extension(User(uid)): Extension<User>, 
 
 async fn members(State(api): State<Api>, Extension(User(uid)): Extension<User>, query: Query) -> Answer {
     query.strict(&["channel_id", "channel_type", "login_uid", "uid", "after", "limit"])?;
-    let view = view(&*api.node, &uid, query.first("channel_id"), query.strict_number("channel_type")?).await?;
+    let view = view(&api, &uid, query.first("channel_id"), query.strict_number("channel_type")?).await?;
     let limit = match query.strict_number("limit")? {
         0 => CLIENT_PAGE,
         limit => CLIENT_PAGE.min(limit),
@@ -192,8 +241,8 @@ async fn members(State(api): State<Api>, Extension(User(uid)): Extension<User>, 
 }
 
 async fn count_readers(State(api): State<Api>, Extension(User(uid)): Extension<User>, Strict(asked): Strict<CountReaders>) -> Answer {
-    let view = view(&*api.node, &uid, &asked.channel_id, asked.channel_type).await?;
-    ok(&readers::count_readers_in(&*api.node, &view.channel, CountReaders { login_uid: uid, ..asked }).await?)
+    let view = view(&api, &uid, &asked.channel_id, asked.channel_type).await?;
+    ok(&readers::count_readers_for_user(&*api.node, &view.channel, CountReaders { login_uid: uid, ..asked }).await?)
 }
 
 async fn clear_unread(State(api): State<Api>, Extension(User(uid)): Extension<User>, Raw(body): Raw) -> Answer {
@@ -208,7 +257,7 @@ async fn set_unread(State(api): State<Api>, Extension(User(uid)): Extension<User
 
 /// Moves the read position, and notifies all devices of the user.
 async fn read_up_to(api: &Api, uid: &str, channel: ChannelName, unread: i64, seen: Option<u32>) -> Answer {
-    let view = view(&*api.node, uid, &channel.channel_id, channel.channel_type).await?;
+    let view = view(api, uid, &channel.channel_id, channel.channel_type).await?;
     if let Some(unread) = conversations::read_own(&*api.node, uid, &view, unread, seen).await? {
         tell_devices(api, uid, &channel, unread).await;
     }
@@ -237,7 +286,7 @@ async fn tell_devices(api: &Api, uid: &str, ChannelName { channel_id, channel_ty
 async fn update(State(api): State<Api>, Extension(User(uid)): Extension<User>, body: Result<Raw, ApiError>) -> Answer {
     let answer = async {
         let asked: MessageUpdate = read(&body?.0).await?;
-        let view = view(&*api.node, &uid, &asked.channel_id, asked.channel_type).await?;
+        let view = view(&api, &uid, &asked.channel_id, asked.channel_type).await?;
         check_writer(&*api.node, &uid, &view.channel, api.config.person_allow_on).await?;
         let hook = &api.config.before_send;
         let has_hook = !hook.url.is_empty() && (hook.channel_types.is_empty() || hook.channel_types.contains(&asked.channel_type));
@@ -262,7 +311,7 @@ async fn has_judge(api: &Api) -> Result<bool, ApiError> {
 
 async fn delete(State(api): State<Api>, Extension(User(uid)): Extension<User>, Raw(body): Raw) -> Answer {
     let DeleteConversation { channel_id, channel_type, .. } = read(&body).await?;
-    let view = view(&*api.node, &uid, &channel_id, channel_type).await?;
+    let view = view(&api, &uid, &channel_id, channel_type).await?;
     ok(&conversations::delete_own(&*api.node, &uid, &view.channel).await?)
 }
 

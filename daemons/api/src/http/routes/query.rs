@@ -5,7 +5,7 @@ use axum::extract::FromRequestParts;
 use axum::http::Uri;
 use axum::http::request::Parts;
 use wk_business::dto::AskedId;
-use wk_business::dto::strict::unknown;
+use wk_business::dto::strict::{meant, unknown};
 use wk_business::error::ApiError;
 use wk_business::text;
 
@@ -46,12 +46,12 @@ impl Query {
         self.0.iter().map(|(name, _)| name.as_str())
     }
 
-    /// Refuses parameters that are unknown or given twice. For routes that the original does not have.
+    /// Refuses parameters that are misspelled or given twice. For routes that the original does not have. Other unknown ones are ignored, because
+    /// gateways and browsers add their own.
     pub(super) fn strict(&self, known: &[&'static str]) -> Result<(), ApiError> {
         let refuse = |what: &dyn std::fmt::Display| Err(ApiError::Refused(format!("{MALFORMED}: {what}").into()));
-        // A session token is allowed in every query.
-        let is_other = |name: &&str| !name.is_empty() && *name != "Authorization" && !known.contains(name);
-        if let Some(name) = self.names().find(is_other) {
+        let is_misspelled = |name: &&str| !known.contains(name) && meant(name, known.iter().copied()).is_some();
+        if let Some(name) = self.names().find(is_misspelled) {
             return refuse(&unknown(name, known.iter().copied()));
         }
         match known.iter().find(|name| self.0.iter().filter(|(given, _)| given == *name).count() > 1) {

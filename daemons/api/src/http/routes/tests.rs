@@ -267,12 +267,12 @@ impl Node for Fake {
         Ok(Outcome { refused, seq: 4, status: "open".into(), id: event.id.into(), from_uid: "bot".into() })
     }
 
-    async fn events(&self, streams: Vec<pb::EventsOf>) -> Result<Vec<pb::Events>, NodeError> {
+    async fn events(&self, pb::EventsRequest { of: streams, .. }: pb::EventsRequest) -> Result<Vec<pb::Events>, NodeError> {
         self.check()?;
         Ok(vec![pb::Events::default(); streams.len()])
     }
 
-    async fn running_events(&self, _: Vec<pb::EventsOf>) -> Vec<pb::Events> {
+    async fn running_events(&self, _: pb::EventsRequest) -> Vec<pb::Events> {
         Vec::new()
     }
 
@@ -337,6 +337,7 @@ fn server_on(config: Config, threads: Threads) -> Server {
         sign_in: Arc::new(SignIn::open(&operators(), sentences::in_english)),
         past: Past::default(),
         erasures: Erasures::of(Path::new("/nowhere")),
+        pulls: None,
     });
     api.gate.open();
     Server { fake, router: business(api.clone()), api }

@@ -25,7 +25,7 @@ pub(super) async fn token(State(api): State<Api>, Raw(body): Raw) -> Answer {
 #[utoipa::path(post, path = "/user/device_quit", tag = "user", request_body = DeviceQuit,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn device_quit(State(api): State<Api>, Raw(body): Raw) -> Answer {
-    ok(&users::quit(&*api.node, read(&body).await?).await?)
+    ok(&users::quit(&*api.node, read(&body).await?, !api.config.clients.secret.is_empty()).await?)
 }
 
 /// Live connections of users; offline users are left out.

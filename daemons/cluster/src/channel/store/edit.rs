@@ -2,11 +2,13 @@
 
 use bytes::{Bytes, BytesMut};
 use wk_link::record::{EDITED_BYTES, Edited, Message, ROW_HEAD_BYTES, decode_row, sent_payload};
+use wk_proto::cluster::v1::MessageChange;
 use wk_store::{Cf, ChannelNumber, StoreError, keys};
 use wk_types::Bucket;
 
 use super::{Store, channel, check_message};
-use crate::channel::command::{Edit, EditResult, refuse};
+use crate::channel::changes::ChangeRow;
+use crate::channel::command::{Edit, EditResult, StreamEnd, refuse};
 use crate::channel::gone;
 use crate::channel::rows::ChanRow;
 use crate::error::Refusal;
@@ -47,7 +49,7 @@ impl Store<'_> {
         row.edited_ms = self.restores.time_ms(self.now_ms).max(row.edited_ms + 1);
         // Converts the row to the newest version. All programs that support edits can read it.
         row.senders.get_or_insert_default();
-        let edited = Edited { version: version + 1, time_ms: row.edited_ms, request: edit.request };
+        let edited = Edited { version: version + 1, time_ms: row.edited_ms, request: edit.request, change: edit.change };
         let mut message = BytesMut::with_capacity(edit.row.len() + EDITED_BYTES);
         message.extend_from_slice(edit.row);
         edited.encode(&mut message);
@@ -59,7 +61,31 @@ impl Store<'_> {
         self.batch.put(Cf::Msg, keys::msg(bucket, number, edit.seq), &message);
         self.overlay.messages.insert((row.number, edit.seq), message.slice(ROW_HEAD_BYTES..));
         self.put_row(&key, row);
+        if edit.change != MessageChange::Unspecified {
+            self.record_change(edit.change, (edit.kind, edit.id), &row, edit.seq);
+        }
         Ok(EditResult::Done { version: edited.version, time_ms: edited.time_ms }.encode())
+    }
+
+    /// Records the end of a stream in the journal. The message stays as it is.
+    ///
+    /// # Errors
+    /// A read has failed, and the state machine cannot go on.
+    pub(in crate::channel) fn end_stream(&mut self, end: &StreamEnd<'_>) -> Result<Bytes, StoreError> {
+        let bucket = match self.own_bucket(end.id) {
+            Ok(bucket) => bucket,
+            Err(refusal) => return Ok(refuse(refusal)),
+        };
+        let row = channel(self.db, self.cache, &keys::chan(bucket, end.kind, end.id.as_bytes()))?;
+        let Some(last) = self.last_edit(bucket, &row, end.seq)? else { return Ok(EditResult::Missing.encode()) };
+        self.record_change(MessageChange::StreamEnd, (end.kind, end.id), &row, end.seq);
+        let (version, time_ms) = last.map_or((0, 0), |last| (last.version, last.time_ms));
+        Ok(EditResult::Done { version, time_ms }.encode())
+    }
+
+    fn record_change(&mut self, change: MessageChange, (kind, id): (u8, &str), row: &ChanRow, seq: u64) {
+        let time_s = self.now_ms.div_euclid(1000);
+        self.overlay.change = Some(ChangeRow { change, time_s, kind, id, number: row.number, seq, deleted: &[] }.encode());
     }
 
     /// Last edit of a message. `None`: there is no such message. `Some(None)`: it was never edited.

@@ -11,7 +11,7 @@ fn key(name: &str, text: &str, pieces: u32) -> pb::EventKey {
 fn change(revision: u64, writer: u64, keys: Vec<pb::EventKey>, pieces: &[(&str, u32, &str)]) -> pb::EventsChange {
     let piece = |(key, number, text): &(&str, u32, &str)| pb::EventPiece { key: (*key).into(), number: *number, text: (*text).into() };
     let absorbed = vec![pb::Absorbed { api: 5, number: revision, digest: 6 }];
-    let events = pb::Events { revision, writer, last_seq: 1, keys, absorbed };
+    let events = pb::Events { revision, writer, last_seq: 1, keys, absorbed, omitted: false };
     pb::EventsChange { of: Some(of("no")), events: Some(events), pieces: pieces.iter().map(piece).collect() }
 }
 
@@ -42,7 +42,7 @@ impl Bench {
 
     fn read(&self) -> pb::Events {
         let asked = vec![of("no"), of("n"), of("none")];
-        let mut events = read(&self.db, &pb::EventsRequest { of: asked }).unwrap().events;
+        let mut events = read(&self.db, pb::EventsRequest { of: asked, public: false, values_max: None }).unwrap().events;
         assert_eq!((events.len(), &events[1..]), (3, &[pb::Events::default(), pb::Events::default()][..]));
         events.remove(0)
     }
@@ -104,7 +104,7 @@ fn golden_rows_v1() {
         error: "x".into(),
         ..key("main", "text", 0)
     };
-    let stream = pb::StreamRow { channel: of("no").channel, from_uid: "bot".into(), message_id: 8 };
+    let stream = pb::StreamRow { channel: of("no").channel, from_uid: "bot".into(), message_id: 8, deleted: false };
     let rows = [
         hex(&place.head()),
         hex(&place.key("main")),

@@ -180,13 +180,23 @@ impl History<'_> {
             (Some(known), _) if expected == version => {
                 log.edited_ms = now_ms.max(log.edited_ms + 1);
                 known.payload = payload;
-                known.edited = Some(Edited { version: version + 1, time_ms: log.edited_ms, request });
+                known.edited =
+                    Some(Edited { version: version + 1, time_ms: log.edited_ms, request, change: pb::MessageChange::Unspecified });
                 EditResult::Done { version: version + 1, time_ms: log.edited_ms }
             }
             (_, Some(last)) if expected + 1 == version && last.request == request => EditResult::Done { version, time_ms: last.time_ms },
             _ => EditResult::Conflict(version),
         };
-        let index = self.world.append(encode_edit(&Edit { now_ms, kind: 2, id: &id, seq, expected, request, row: &row }));
+        let index = self.world.append(encode_edit(&Edit {
+            now_ms,
+            kind: 2,
+            id: &id,
+            seq,
+            expected,
+            request,
+            row: &row,
+            change: pb::MessageChange::Unspecified,
+        }));
         self.expected.push((index, result));
     }
 

@@ -133,7 +133,7 @@ impl Stream {
         }
         let number = u64::try_from(self.events.len()).expect("few");
         let absorbed = vec![pb::Absorbed { api: API, number, digest: number }];
-        let events = pb::Events { revision: self.stored.revision + 1, writer: self.life, last_seq: 0, keys, absorbed };
+        let events = pb::Events { revision: self.stored.revision + 1, writer: self.life, last_seq: 0, keys, absorbed, omitted: false };
         pb::EventsChange { of: Some(of), events: Some(events), pieces }
     }
 }
@@ -162,8 +162,8 @@ impl History<'_> {
     }
 
     fn stored(&self, stream: usize) -> pb::Events {
-        let request = pb::EventsRequest { of: vec![self.name(stream)] };
-        read(&self.world.db, &request).expect("events").events.remove(0)
+        let request = pb::EventsRequest { of: vec![self.name(stream)], public: false, values_max: None };
+        read(&self.world.db, request).expect("events").events.remove(0)
     }
 
     /// The owner loads the stored state, and the api repeats its unsettled events.

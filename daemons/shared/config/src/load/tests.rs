@@ -344,7 +344,7 @@ fn endpoints_that_cannot_be_used_are_refused_together() {
         "1.name = \"default\" is refused: expected another name: this one is reserved for webhook.httpAddr (wukongim.yaml:3)",
         "1.url = \"b/x\" is refused: expected http://…, https://… or grpc://host:port (wukongim.yaml:4)",
         "2.name = \"\" is refused: expected a name (wukongim.yaml:5)",
-        "2.events = \"msg.notfy\" is refused: expected msg.notify, msg.offline, user.onlinestatus (wukongim.yaml:6)",
+        "2.events = \"msg.notfy\" is refused: expected msg.notify, msg.offline, user.onlinestatus, msg.updated (wukongim.yaml:6)",
         "3.url = \"ftp://b\" is refused",
         "3.secret = \"***\" is refused: expected whsec_ and 24 to 64 random bytes in base64: `echo whsec_$(openssl rand -base64 24)` makes one",
         "4.name = \"shop\" is refused: expected a name that no other endpoint has (wukongim.yaml:10)",

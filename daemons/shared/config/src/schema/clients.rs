@@ -16,6 +16,8 @@ section! {
         deny: Vec<String> = Vec::new(), "deny";
         /// Time for which users can edit their own messages. Default: they cannot.
         edit_for: Option<Duration> = None, "editFor", s(1)..=TIME_MAX;
+        /// Time after which an idle connection is closed. Make it longer than that of a proxy which keeps connections. Default 10s.
+        idle_timeout: Duration = s(10), "idleTimeout", s(1)..=s(3600);
         /// Secrets with which a backend signs tokens of users, each of 32 characters or more. Two are possible while the secret is being changed.
         secret: Vec<Secret> = Vec::new(), "secret";
     }

@@ -48,12 +48,15 @@ impl Feed {
     pub(super) async fn try_again(&mut self, at: usize) {
         let Some(held) = self.held.get(at) else { return };
         let place = self.queue.first_of(&held.channel);
+        if !self.refresh(place.as_slice()).await {
+            return;
+        }
         let Some((place, batch)) = place.and_then(|place| Some((place, self.queue.single(place, true)?))) else { return self.let_go(at) };
         let last_s = batch.messages.first().map_or(0, |message| message.timestamp_s);
         let (failure, requests) = match self.offer(&batch).await {
             None => return,
             Some(Ok(())) => {
-                let upto = self.queue.taken_early(place);
+                let upto = self.queue.taken(&[place]);
                 self.took(1, last_s, upto);
                 return self.let_go(at);
             }
@@ -105,12 +108,15 @@ impl Feed {
     /// Sends these messages one by one, until the consumer takes one.
     async fn is_any_taken(&mut self, places: Vec<usize>) -> bool {
         for place in places {
+            if !self.refresh(&[place]).await {
+                return false;
+            }
             let Some(batch) = self.queue.single(place, false) else { continue };
             let last_s = batch.messages.first().map_or(0, |message| message.timestamp_s);
             match self.offer(&batch).await {
                 None => return false,
                 Some(Ok(())) => {
-                    let upto = self.queue.taken_early(place);
+                    let upto = self.queue.taken(&[place]);
                     self.took(1, last_s, upto);
                     self.rounds = 0;
                     return true;
@@ -139,7 +145,8 @@ impl Feed {
         let place = self.queue.first_of(&held.channel);
         let Some((place, batch)) = place.and_then(|place| Some((place, self.queue.single(place, true)?))) else { return self.let_go(at) };
         let Some(message) = batch.messages.first() else { return };
-        let letter = letters::refused(&self.parts.terms.patience, message, failure, attempts, now_ms);
+        let mut letter = letters::refused(&self.parts.terms.patience, message, failure, attempts, now_ms);
+        self.parts.consumer.adapt_letter(message, &mut letter);
         let (channel, seq) = (message.channel.id.clone(), message.seq);
         if let Err(err) = self.parts.journal().put_dead(letter).await {
             tracing::warn!(consumer = &*self.parts.name, %err, "a dead letter was not stored");
@@ -150,7 +157,7 @@ impl Feed {
         tracing::warn!(consumer = &*self.parts.name, channel, seq, attempts, reason, "a message is a dead letter: others are taken");
         self.parts.consumer.gave_up(1);
         self.pending(-1);
-        let upto = self.queue.taken_early(place);
+        let upto = self.queue.taken(&[place]);
         self.moved(upto);
         self.let_go(at);
     }

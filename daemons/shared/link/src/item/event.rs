@@ -145,6 +145,17 @@ pub struct EditNotice<'a> {
 
 body!(EditNotice<'a>: updated_at_ms, message_id, message_seq, version, channel_type, channel_id, ..receivers);
 
+/// Messages of a channel were deleted, so the state of its streams must be read again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MessagesDeleted<'a> {
+    /// Channel type.
+    pub channel_type: ChannelType,
+    /// Internal channel id.
+    pub channel_id: &'a str,
+}
+
+body!(MessagesDeleted<'a>: channel_type, channel_id);
+
 #[cfg(test)]
 mod tests {
     use super::*;

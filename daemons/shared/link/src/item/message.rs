@@ -210,6 +210,9 @@ impl Deliver<'_> {
     /// Value of `sender_conn` for a stream message whose text is complete. Only clients that do not support EVENTs get it now, because the others
     /// already have it.
     pub const GROWN: ConnId = ConnId(u64::MAX - 1);
+    /// Prefix of the client number of the unstored command that tells phones of a user's edit. Offline receivers are not reported for it, and
+    /// connections that get `message_updated` do not get it.
+    pub const EDIT_COMMAND: &'static str = "wk.edit.";
 }
 
 /// List of uids inside a [`Deliver`] (encoded once for each tag, and copied into each item), a [`ChannelSend`] or a [`super::Offline`].

@@ -13,6 +13,8 @@ use crate::limits::{CONTROL_DEADLINE, LOOKUP_DEADLINE, SEARCH_DEADLINE};
 /// Additional time for the answer to a long poll.
 const LONG_POLL_MARGIN: Duration = Duration::from_secs(2);
 
+/// Maximum number of messages and receivers in one [`pb::CurrentRequest`]. A single message may have more receivers.
+const CURRENT_NAMES_MAX: usize = 2_000;
 /// Maximum number of dead letters in one proposal.
 const DEAD_COMMANDS_MAX: usize = 500;
 /// Maximum size of the dead letters in one proposal. A single letter may be larger. Unit: bytes.
@@ -318,16 +320,52 @@ impl ClusterData {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn events(&self, mut streams: Vec<pb::EventsOf>) -> Result<Vec<pb::Events>, CallError> {
-        let mut all = Vec::with_capacity(streams.len());
-        while !streams.is_empty() {
-            let reply: Result<pb::EventsReply, CallError> = ask!(self, Events(pb::EventsRequest { of: streams.clone() }), CONTROL_DEADLINE);
-            let events = reply?.events;
-            if events.is_empty() || events.len() > streams.len() {
+    pub async fn events(&self, streams: Vec<pb::EventsOf>) -> Result<Vec<pb::Events>, CallError> {
+        self.events_within(pb::EventsRequest { of: streams, ..pb::EventsRequest::default() }).await
+    }
+
+    /// Like [`Self::events`], with only the values that the request wants.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn events_within(&self, mut request: pb::EventsRequest) -> Result<Vec<pb::Events>, CallError> {
+        let mut all = Vec::with_capacity(request.of.len());
+        while !request.of.is_empty() {
+            let reply: Result<pb::EventsReply, CallError> = ask!(self, Events(request.clone()), CONTROL_DEADLINE);
+            let mut events = reply?.events;
+            if events.is_empty() || events.len() > request.of.len() {
                 return Err(CallError::Mismatch);
             }
-            streams.drain(..events.len());
+            request.of.drain(..events.len());
+            events.iter_mut().for_each(|events| request.fit(events));
             all.extend(events);
+        }
+        Ok(all)
+    }
+
+    /// Compares copies of messages with the stored ones. The answers have the order of the copies.
+    ///
+    /// # Errors
+    /// [`CallError`]. The copies must not be sent then; try again later.
+    pub async fn current(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
+        let mut all = Vec::with_capacity(copies.len());
+        while let Some(rest) = copies.get(all.len()..).filter(|rest| !rest.is_empty()) {
+            let mut names = 0;
+            let fits = |copy: &&pb::MessageCopy| {
+                let is_first = names == 0;
+                names += 1 + copy.receivers.len();
+                is_first || names <= CURRENT_NAMES_MAX
+            };
+            let request = pb::CurrentRequest { copies: rest.iter().take_while(fits).cloned().collect() };
+            let asked = request.copies.len();
+            let reply: Result<pb::CurrentReply, CallError> = ask!(self, Current(request), CONTROL_DEADLINE);
+            match reply {
+                Ok(reply) if (1..=asked).contains(&reply.messages.len()) => all.extend(reply.messages),
+                Ok(_) => return Err(CallError::Mismatch),
+                // UNTIL 0.5: remove this arm. An older cluster daemon does not know the request, so the copies are sent as they are.
+                Err(err) if err.code() == pb::Code::Rejected => all.resize(copies.len(), pb::Current::default()),
+                Err(err) => return Err(err),
+            }
         }
         Ok(all)
     }

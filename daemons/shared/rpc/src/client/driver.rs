@@ -47,6 +47,8 @@ async fn session(
     // A cluster of the first release does not send the header. Overwrite the known level, because a new cluster process may be a downgrade.
     let features = opened.metadata().get(FEATURES_HEADER).and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0);
     shared.features.store(from_reply(features), Ordering::Relaxed);
+    // The clock of a new cluster process may be behind that of the old one.
+    shared.changed_ms.store(0, Ordering::Relaxed);
     let replies = opened.into_inner();
     backoff.reset();
     tracing::info!(incarnation, "cluster stream open");
@@ -64,6 +66,7 @@ async fn receive(mut replies: Streaming<pb::Reply>, shared: &Shared) -> Result<(
         shared.features.fetch_max(from_reply(reply.features), Ordering::Relaxed);
         shared.disk_short.store(reply.disk_short, Ordering::Relaxed);
         shared.content_epoch.fetch_max(reply.content_epoch, Ordering::Relaxed);
+        shared.changed_ms.fetch_max(reply.changed_ms, Ordering::Relaxed);
         let waiter = shared.state.lock().pending.take(reply.id);
         let Some(waiter) = waiter else { continue };
         let answer = match (reply.error, reply.result) {

@@ -15,7 +15,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::query::Of;
 use wk_proto::cluster::v1::{Code, EditResult};
 use wk_rpc::{CallError, ClusterData};
-use wk_types::features::EDITS;
+use wk_types::features::{CHANGES, EDITS};
 use wk_types::limits::PAYLOAD_BYTES_MAX;
 use wk_types::{ChannelType, MessageId, MessageSeq};
 use wk_wire::{Flags, Setting};
@@ -31,6 +31,8 @@ pub struct Ending {
     pub of: pb::EventsOf,
     /// Complete text of the message. Empty: there is no text, but the stream still ends.
     pub text: String,
+    /// The stream ends with an error or a cancellation.
+    pub failed: bool,
 }
 
 /// Stream message whose text is complete.
@@ -53,7 +55,7 @@ pub fn grows(message: &Message<'_>) -> bool {
     is_stream && message.flags & Flags::SYNC_ONCE.get() == 0 && around_text(message.payload).is_some()
 }
 
-/// Writes the text of a stream into its message. `None`: there is no message, or [`grows`] is false for it.
+/// Writes the text of a stream into its message. `None`: there is no message, [`grows`] is false for it, or it has failed before its first word.
 ///
 /// # Errors
 /// [`CallError`] that a retry may fix. The end of the stream waits for the retry.
@@ -70,7 +72,7 @@ pub async fn complete(cluster: &ClusterData, ending: &Ending) -> Result<Option<G
     }
 }
 
-async fn write(cluster: &ClusterData, Ending { of, text }: &Ending) -> Result<Option<Grown>, CallError> {
+async fn write(cluster: &ClusterData, Ending { of, text, failed }: &Ending) -> Result<Option<Grown>, CallError> {
     let Some((message_id, seq)) = message_of(cluster, of).await? else { return Ok(None) };
     let edit = |expected_version, payload: &[u8]| pb::EditRequest {
         channel: of.channel.clone(),
@@ -78,14 +80,17 @@ async fn write(cluster: &ClusterData, Ending { of, text }: &Ending) -> Result<Op
         expected_version,
         request_id: REQUEST_ID.to_owned(),
         payload: Bytes::copy_from_slice(payload),
+        change: pb::MessageChange::StreamEnd.into(),
     };
+    // Webhooks report the end of a stream also if its message does not change.
+    let record_end = async || if cluster.features() < CHANGES { Ok(()) } else { cluster.edit(edit(0, &[])).await.map(drop) };
     for _ in 0..ATTEMPTS {
         let request = pb::ReadRequest { channel: of.channel.clone(), first: seq, last: seq, limit: 1, newest: true };
         let read = cluster.read(request).await?;
         let stored = Stored::read_all(&read.records).map_err(|_| CallError::Mismatch)?;
         let Some(&Stored { timestamp_s, message, edited, .. }) = stored.first() else { return Ok(None) };
         if !grows(&message) {
-            return Ok(None);
+            return record_end().await.map(|()| None);
         }
         let grown = |payload: &[u8], reply: Option<&pb::EditReply>| Grown {
             notice: reply.map(|reply| notice(of, message_id, seq, reply)),
@@ -104,7 +109,10 @@ async fn write(cluster: &ClusterData, Ending { of, text }: &Ending) -> Result<Op
                 return Ok(Some(grown(message.payload, ours)));
             }
         }
-        let Some(new) = new else { return Ok(Some(grown(message.payload, None))) };
+        let Some(new) = new else {
+            record_end().await?;
+            return Ok((!failed || has_text(message.payload)).then(|| grown(message.payload, None)));
+        };
         let reply = cluster.edit(edit(version, new)).await?;
         match reply.result() {
             EditResult::Done => return Ok(Some(grown(new, Some(&reply)))),
@@ -124,7 +132,7 @@ async fn message_of(cluster: &ClusterData, of: &pb::EventsOf) -> Result<Option<(
         return message_by_number(cluster, of).await;
     }
     // Search by client number, because the index by id contains only messages without one.
-    let pb::StreamRow { channel, from_uid, message_id } = row;
+    let pb::StreamRow { channel, from_uid, message_id, .. } = row;
     let key = pb::StoredKey { channel, message_id, from_uid, client_msg_no: of.client_msg_no.clone(), payload: None };
     let seq = lookup(cluster, Of::Stored(key)).await?.number;
     Ok((seq > 0).then_some((message_id, seq)))
@@ -167,6 +175,11 @@ fn with_text(payload: &[u8], text: &str) -> Option<Vec<u8>> {
     let (before, after) = around_text(payload).filter(|_| !text.is_empty())?;
     let payload = format!("{before}{}{after}", Value::from(text));
     (payload.len() <= PAYLOAD_BYTES_MAX).then(|| payload.into_bytes())
+}
+
+/// Whether the `content` of a payload is more than the two quotes of an empty string.
+fn has_text(payload: &[u8]) -> bool {
+    around_text(payload).is_some_and(|(before, after)| before.len() + after.len() + 2 < payload.len())
 }
 
 /// Parts of a payload before and after the text of its `content`. `None`: the payload is not a JSON object whose `content` is a string.

@@ -3,7 +3,7 @@
 use hashbrown::{Equivalent, HashMap};
 use slab::Slab;
 use wk_link::Delivery;
-use wk_link::item::{Body as _, Event, EventDone, EventOut, Refused};
+use wk_link::item::{Body as _, Event, EventDone, EventOut, MessagesDeleted, Refused};
 use wk_proto::cluster::v1 as pb;
 use wk_types::{Bucket, ChannelKey, ChannelType, Incarnation};
 
@@ -163,6 +163,18 @@ impl Streams {
         Some(index)
     }
 
+    /// Makes the open streams of a channel read their stored state again, because their messages may have been deleted.
+    pub fn messages_deleted(&mut self, x: &MessagesDeleted<'_>) {
+        for (index, session) in &mut self.sessions {
+            if *session.channel.id == *x.channel_id && session.channel.kind == x.channel_type && !session.is_over() {
+                session.stale = true;
+                if !std::mem::replace(&mut session.touched, true) {
+                    self.touched.push(index);
+                }
+            }
+        }
+    }
+
     /// Marks a stream, so that the next flush processes it.
     pub(super) fn touch(&mut self, index: usize) {
         if let Some(session) = self.sessions.get_mut(index)
@@ -178,8 +190,7 @@ impl Streams {
         while let Some(index) = self.touched.pop() {
             let Some(session) = self.sessions.get_mut(index) else { continue };
             session.touched = false;
-            if session.phase == Phase::Unknown && session.waits() {
-                session.phase = Phase::Loading;
+            if session.begin_load() {
                 loads.push((index, session.name()));
                 continue;
             }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use wk_link::item::{Deliver, EventDone, EventOut};
+use wk_link::item::{Body as _, Deliver, EventDone, EventOut, MessagesDeleted};
 use wk_link::{Delivery, Keep, Kind, Outgoing};
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::Table;
@@ -98,6 +98,14 @@ impl ChannelPool {
         streams.deliver(api, item, now, &mut Carrier { links, channels, now });
     }
 
+    /// Handles one [`MessagesDeleted`].
+    pub(in crate::channel) fn messages_deleted(&mut self, api: Sender, item: &Delivery) {
+        let origin = Origin::new(api.id, item.position);
+        let Ok(deleted) = MessagesDeleted::decode(&item.body) else { return self.links.peers.fail(origin) };
+        self.streams.messages_deleted(&deleted);
+        self.links.peers.settle(origin);
+    }
+
     /// Handles a reply of the cluster about streams.
     pub(in crate::channel) fn stream_reply(&mut self, reply: Reply, now: Now) {
         let Self { streams, channels, links, .. } = self;
@@ -123,12 +131,13 @@ impl ChannelPool {
     }
 
     /// Current states of streams, in order, as many as fit into one answer. A state without keys means that the stored one is current.
-    pub(in crate::channel) fn read_streams(&self, streams: &[pb::EventsOf]) -> pb::EventsReply {
+    pub(in crate::channel) fn read_streams(&self, mut request: pb::EventsRequest) -> pb::EventsReply {
         let (mut reply, mut bytes) = (pb::EventsReply::default(), 0);
-        for of in streams {
+        for of in std::mem::take(&mut request.of) {
             let channel = of.channel.clone().unwrap_or_default();
             let kind = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
-            let events = self.streams.events(&channel.id, kind, &of.client_msg_no).unwrap_or_default();
+            let mut events = self.streams.events(&channel.id, kind, &of.client_msg_no).unwrap_or_default();
+            request.fit(&mut events);
             bytes += events.encoded_len();
             if bytes > MESSAGE_BYTES_MAX / 2 && !reply.events.is_empty() {
                 break;

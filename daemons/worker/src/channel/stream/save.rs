@@ -206,7 +206,7 @@ impl Streams {
             }
             code => {
                 tracing::error!(?code, channel = ?session.channel, "the cluster refuses to store the state of a stream");
-                session.give_up(out);
+                session.refuse_all(Refused::Failed, out);
             }
         }
     }

@@ -1,17 +1,21 @@
 //! One stream in memory: its state, and its events that wait, are being saved, or are not saved yet.
 
+mod saving;
+
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use wk_link::item::{Body as _, Event, EventDone, EventOut, Receivers, Refused};
 use wk_proto::cluster::v1 as pb;
+use wk_proto::events::{MAIN, TIMEOUT_EVENT};
+use wk_types::channel::named_id;
 use wk_types::limits::SEND_DEADLINE;
-use wk_types::{Bucket, ChannelKey, ChannelType, Incarnation, SYSTEM_UID};
+use wk_types::{Bucket, ChannelKey, SYSTEM_UID};
 
-use super::complete::{Ending, Grown};
+use self::saving::Saving;
 use super::handle::Out;
 use super::push;
-use super::state::{DELTA, Next, Save, State};
+use super::state::{DELTA, Next, State};
 use crate::clock::millis;
 use crate::limits::STREAM_UNSAVED_MAX;
 use crate::origin::{Now, Origin, Sender};
@@ -53,27 +57,6 @@ pub(super) enum Phase {
     Ready,
 }
 
-/// Save that is in flight or will be retried.
-#[derive(Debug)]
-struct Saving {
-    save: Save,
-    /// Number of events in [`Session::unsaved`] that it includes.
-    covers: usize,
-    /// The save includes [`Session::committing`].
-    commits: bool,
-    /// Row with which the stream can be found by its client message number.
-    stream: Option<pb::StreamRow>,
-    /// Whole text of a message that ends with this save. The message gets it before the save is sent.
-    text: Option<String>,
-    /// The message with its text. Clients get it when the save is stored.
-    grown: Option<Grown>,
-    /// A request with this save, or with its text, is in flight.
-    sent: bool,
-    /// An attempt may have been stored. The save is repeated unchanged until its outcome is known.
-    unknown: bool,
-    attempts: u32,
-}
-
 /// Effect of an event on the state.
 enum Taken {
     /// The state included it already.
@@ -94,6 +77,10 @@ pub(super) struct Session {
     stream: pb::StreamRow,
     stream_is_stored: bool,
     elsewhere: bool,
+    /// Messages of the channel were deleted since the stored state was read. Events wait until it was read again.
+    pub stale: bool,
+    /// Receivers have got events of this stream, and do not know that it was deleted.
+    is_shown: bool,
     /// Events that wait, in order.
     queue: VecDeque<Item>,
     /// Event that takes effect when it is saved. Later events wait for it.
@@ -121,6 +108,8 @@ impl Session {
             stream: pb::StreamRow::default(),
             stream_is_stored: false,
             elsewhere: false,
+            stale: false,
+            is_shown: false,
             queue: VecDeque::new(),
             committing: None,
             unsaved: Vec::new(),
@@ -169,9 +158,19 @@ impl Session {
         self.state.bytes()
     }
 
-    /// True when events wait.
-    pub(super) fn waits(&self) -> bool {
-        !self.queue.is_empty()
+    /// Starts to read the stored state if it is needed. Returns true then.
+    pub(super) fn begin_load(&mut self) -> bool {
+        let is_busy = self.phase == Phase::Loading || self.saving.as_ref().is_some_and(|saving| saving.sent);
+        let reloads = self.stale && !is_busy;
+        if reloads {
+            self.stale = false;
+            self.reload();
+        }
+        let loads = self.phase == Phase::Unknown && (reloads || !self.queue.is_empty());
+        if loads {
+            self.phase = Phase::Loading;
+        }
+        loads
     }
 
     /// Returns `None` if there is nothing to save now, `Some(true)` if the save may wait for the next batch, and `Some(false)` if it is due at once.
@@ -216,13 +215,43 @@ impl Session {
     /// Applies waiting events in order, up to one that has to be saved first. Returns the number of new unsaved events.
     pub(super) fn run(&mut self, now: Now, out: &mut impl Out) -> usize {
         let before = self.unsaved.len();
-        while self.phase == Phase::Ready && self.committing.is_none() {
+        if self.phase == Phase::Ready && self.stream.deleted {
+            self.close_deleted(now, out);
+        }
+        while self.phase == Phase::Ready && !self.stale && self.committing.is_none() {
             let Some(item) = self.queue.pop_front() else { break };
             out.handling(item.origin);
             self.take(item, now, out);
         }
         out.rest();
         self.unsaved.len() - before
+    }
+
+    /// Refuses the events of a stream whose message was deleted, and tells the receivers that it has ended. The state is not kept, because a new
+    /// message may take the same client number.
+    fn close_deleted(&mut self, now: Now, out: &mut impl Out) {
+        self.refuse_all(Refused::Closed, out);
+        self.state = State::default();
+        if std::mem::take(&mut self.is_shown) {
+            let event = Event {
+                number: 0,
+                digest: 0,
+                accepted_ms: now.mono_ms,
+                occurred_at_ms: now.unix_ms,
+                message_id: self.stream.message_id,
+                channel_type: self.channel.kind,
+                channel_id: &self.channel.id,
+                named: named_id(self.channel.kind, &self.channel.id, "", &self.stream.from_uid),
+                from_uid: &self.stream.from_uid,
+                client_msg_no: &self.client_msg_no,
+                id: "wk.deleted",
+                kind: "stream.cancel",
+                key: MAIN,
+                visibility: "",
+                payload: "",
+            };
+            self.push_event(&event, Some(&pb::EventKey { status: pb::EventStatus::Cancelled.into(), ..pb::EventKey::default() }), out);
+        }
     }
 
     fn take(&mut self, mut item: Item, now: Now, out: &mut impl Out) {
@@ -234,7 +263,12 @@ impl Session {
         }
         let api = item.api.incarnation;
         let is_delta = event.kind.trim().eq_ignore_ascii_case(DELTA);
-        let taken = if self.state.knows(api, &event) {
+        let is_known = self.state.knows(api, &event);
+        if !is_known && !event.id.starts_with(TIMEOUT_EVENT) {
+            self.state.resume();
+        }
+        self.is_shown = true;
+        let taken = if is_known {
             // An earlier owner saved this event, but may not have sent it to the receivers.
             let untold = if item.replay && !is_delta { self.state.again(api, &event) } else { None };
             match untold {
@@ -303,7 +337,10 @@ impl Session {
 
     /// Sends an event that has changed the state to the receivers.
     fn tell_receivers(&self, event: &Event<'_>, out: &mut impl Out) {
-        let row = self.state.key(event.key);
+        self.push_event(event, self.state.key(event.key), out);
+    }
+
+    fn push_event(&self, event: &Event<'_>, row: Option<&pb::EventKey>, out: &mut impl Out) {
         let message_id = if event.message_id == 0 { self.stream.message_id } else { event.message_id };
         let data = push::data(event, self.sender_of(event), message_id, row);
         let x = EventOut { occurred_at_ms: event.occurred_at_ms, id: event.id, kind: event.kind, data: &data, receivers: Receivers::NONE };
@@ -329,125 +366,13 @@ impl Session {
         out.done(item.api, &x);
     }
 
-    /// Next save, or the save that must be repeated.
-    fn next_save(&mut self, writer: Incarnation) -> &mut Saving {
-        let saving = self.saving.take().unwrap_or_else(|| {
-            let next = self.committing.as_ref().map(|(_, next)| next.clone());
-            let stream = (!self.stream_is_stored && !self.elsewhere)
-                .then(|| pb::StreamRow { channel: Some(self.reference()), ..self.stream.clone() });
-            Saving {
-                covers: self.unsaved.len(),
-                commits: next.is_some(),
-                stream,
-                text: next.as_ref().and_then(|next| self.state.text_after(next)),
-                grown: None,
-                save: self.state.save(self.name(), writer, next),
-                sent: false,
-                unknown: false,
-                attempts: 0,
-            }
-        });
-        self.saving.insert(saving)
-    }
-
-    /// True when the message of the stream must get its text before the next save.
-    pub(super) fn ends_message(&mut self, writer: Incarnation) -> bool {
-        // Only an event that waits for its save can end a message. Until then the state does not change.
-        self.committing.is_some() && self.next_save(writer).text.is_some()
-    }
-
-    /// Text for the message, if [`Session::ends_message`] is still true.
-    pub(super) fn ending(&mut self) -> Option<Ending> {
-        let of = self.name();
-        let saving = self.saving.as_mut().filter(|saving| !saving.sent)?;
-        let text = saving.text.clone()?;
-        (saving.sent, saving.attempts) = (true, saving.attempts + 1);
-        Some(Ending { of, text })
-    }
-
-    /// Notes that the message has its text, or will not get it.
-    pub(super) fn completed(&mut self, grown: Option<Grown>) {
-        if let Some(saving) = &mut self.saving {
-            saving.text = None;
-            saving.grown = grown;
-            saving.sent = false;
-            saving.attempts = 0;
-        }
-    }
-
-    /// Commands of the next save, or of a save that must be repeated. `None`: nothing to send now.
-    pub(super) fn save(&mut self, writer: Incarnation) -> Option<Vec<pb::Command>> {
-        self.wants_save()?;
-        let saving = self.next_save(writer);
-        (saving.sent, saving.attempts) = (true, saving.attempts + 1);
-        let (change, row) = (pb::command::Change::Events(saving.save.change.clone()), saving.stream.clone());
-        let mut commands = vec![pb::Command { routing_id: self.channel.id.to_string(), change: Some(change) }];
-        commands.extend(row.map(|row| row.put(&self.client_msg_no)));
-        Some(commands)
-    }
-
-    /// Handles a stored save: settles its events, and sends the event that has waited for it.
-    pub(super) fn saved(&mut self, out: &mut impl Out) {
-        let Some(saving) = self.saving.take() else { return };
-        self.state.saved(saving.save);
-        self.stream_is_stored |= saving.stream.is_some();
-        let covered: Vec<Item> = self.unsaved.drain(..saving.covers.min(self.unsaved.len())).collect();
-        for mut item in covered {
-            let body = item.body.clone();
-            if let Ok(event) = Event::decode(&body) {
-                self.answer(&mut item, &event, out);
-            }
-            out.settle(item.origin);
-        }
-        if saving.commits
-            && let Some((mut item, _)) = self.committing.take()
-        {
-            let body = item.body.clone();
-            let Ok(event) = Event::decode(&body) else { return out.settle(item.origin) };
-            self.tell_receivers(&event, out);
-            self.answer(&mut item, &event, out);
-            match saving.grown {
-                Some(grown) => {
-                    let named = if self.channel.kind == ChannelType::AGENT { event.named } else { "" };
-                    out.grown(&self.channel, named, grown, item.origin);
-                }
-                None => out.settle(item.origin),
-            }
-        }
-    }
-
-    /// Handles a save that failed or has an unknown outcome. It will be repeated unchanged. Returns the number of attempts.
-    pub(super) fn not_saved(&mut self, unknown: bool) -> u32 {
-        let Some(saving) = &mut self.saving else { return 0 };
-        saving.sent = false;
-        saving.unknown |= unknown;
-        saving.attempts
-    }
-
-    /// True when an attempt of the save may have been stored.
-    pub(super) fn may_be_saved(&self) -> bool {
-        self.saving.as_ref().is_some_and(|saving| saving.unknown)
-    }
-
-    /// Gives up a save that is certainly not stored. The event that has waited for it is refused. Deltas go into the next save.
-    pub(super) fn give_up_save(&mut self, refused: Refused, out: &mut impl Out) {
-        self.saving = None;
-        if let Some((item, _)) = self.committing.take() {
-            let body = item.body.clone();
-            match Event::decode(&body) {
-                Ok(event) => refuse(&item, &event, refused, out),
-                Err(_) => out.fail(item.origin),
-            }
-        }
-    }
-
     /// Refuses all events that are not saved.
-    pub(super) fn give_up(&mut self, out: &mut impl Out) {
+    pub(super) fn refuse_all(&mut self, refused: Refused, out: &mut impl Out) {
         self.reload();
         for item in self.queue.drain(..) {
             let body = item.body.clone();
             match Event::decode(&body) {
-                Ok(event) => refuse(&item, &event, Refused::Failed, out),
+                Ok(event) => refuse(&item, &event, refused, out),
                 Err(_) => out.fail(item.origin),
             }
         }

@@ -5,6 +5,7 @@
 
 use wk_link::item::{Event, Refused};
 use wk_proto::cluster::v1::{Absorbed, EventKey, EventPiece, EventStatus, Events, EventsChange, EventsOf};
+use wk_proto::events::{FINISH, MAIN, is_private};
 use wk_types::Incarnation;
 use wk_types::limits::{STREAM_BYTES_MAX, STREAM_KEYS_MAX};
 
@@ -13,10 +14,8 @@ use crate::limits::STREAM_SENDERS;
 
 /// Type of an event that appends text.
 pub(super) const DELTA: &str = "stream.delta";
-/// Key of the text that the message shows.
-const MAIN: &str = "main";
-/// Key of `stream.finish`.
-const FINISH: &str = "__finish__";
+/// Length of an error text that is kept even if the stream is full. Unit: characters.
+const ERROR_CHARS_MIN: usize = 256;
 
 /// State of one event key.
 #[derive(Debug, Default)]
@@ -51,6 +50,13 @@ pub(super) struct Next {
     absorbed: Absorbed,
 }
 
+impl Next {
+    /// Whether the event ends its key with an error or a cancellation.
+    pub(super) fn is_failure(&self) -> bool {
+        matches!(self.row.status(), EventStatus::Error | EventStatus::Cancelled)
+    }
+}
+
 /// Save that was sent to the cluster, with the data that [`State::saved`] needs afterwards.
 #[derive(Debug)]
 pub(super) struct Save {
@@ -59,6 +65,8 @@ pub(super) struct Save {
     /// [`Key::changes`] of all keys.
     changes: Vec<u32>,
     next: Option<Next>,
+    /// See [`State::resumed`].
+    pub resumed: bool,
 }
 
 /// State of all keys of a stream.
@@ -69,6 +77,8 @@ pub(super) struct State {
     keys: Vec<Key>,
     /// Last event of each api. The latest one is at the end.
     absorbed: Vec<Absorbed>,
+    /// The backend has continued the stream after a timeout, and that is not saved yet.
+    resumed: bool,
 }
 
 impl State {
@@ -79,7 +89,7 @@ impl State {
             Key { saved: text.len(), text, pieces, row, ..Key::default() }
         };
         let Events { revision, last_seq, keys, absorbed, .. } = events;
-        Self { revision, last_seq, keys: keys.into_iter().map(key).collect(), absorbed }
+        Self { revision, last_seq, keys: keys.into_iter().map(key).collect(), absorbed, resumed: false }
     }
 
     /// State as readers see it.
@@ -116,6 +126,18 @@ impl State {
         }
     }
 
+    /// Opens the message again if the node has ended it after a timeout.
+    pub(super) fn resume(&mut self) {
+        if self.key(MAIN).is_some_and(EventKey::has_timed_out) {
+            self.resumed = true;
+            let key = self.key_mut(MAIN);
+            key.row.set_status(EventStatus::Open);
+            key.row.error.clear();
+            // The next save replaces the row that holds the text, so it must store the text as a piece again.
+            (key.saved, key.changes) = (0, key.changes + 1);
+        }
+    }
+
     /// Applies a delta.
     pub(super) fn delta(&mut self, api: Incarnation, event: &Event<'_>) -> Result<(), Refused> {
         if self.key(event.key).is_some_and(|row| row.status().is_over()) {
@@ -132,8 +154,10 @@ impl State {
                 key.changes += 1;
             }
         }
-        if key.row.status() != EventStatus::Open {
+        let private = key.row.private || is_private(event.visibility);
+        if key.row.status() != EventStatus::Open || key.row.private != private {
             key.row.set_status(EventStatus::Open);
+            key.row.private = private;
             key.changes += 1;
         }
         absorb(&mut self.absorbed, absorbed(api, event));
@@ -165,29 +189,36 @@ impl State {
         if old.is_some_and(|key| key.row.status().is_over() || key.row.event_id == event.id) {
             return Ok(None);
         }
-        self.check_room(event.key, event.payload.len())?;
+        let ends = match kind {
+            "stream.close" | "stream.finish" => Some(EventStatus::Closed),
+            "stream.error" => Some(EventStatus::Error),
+            "stream.cancel" => Some(EventStatus::Cancelled),
+            _ => None,
+        };
+        let room = self.check_room(event.key, event.payload.len());
+        // An existing key and the message itself can always be ended.
+        if ends.is_none() || old.is_none() && !matches!(event.key, MAIN | FINISH) {
+            room?;
+        }
         let mut row = old.map_or_else(|| EventKey { key: event.key.to_owned(), ..EventKey::default() }, |key| key.row.clone());
         row.seq = self.last_seq + 1;
         event.id.clone_into(&mut row.event_id);
         kind.clone_into(&mut row.event_type);
+        row.private = row.is_private() || is_private(event.visibility);
         event.visibility.clone_into(&mut row.visibility);
         row.occurred_at_ms = if event.occurred_at_ms == 0 { now_ms } else { event.occurred_at_ms };
-        let ends = match kind {
-            "stream.close" => Some(EventStatus::Closed),
-            "stream.error" => Some(EventStatus::Error),
-            "stream.cancel" => Some(EventStatus::Cancelled),
-            "stream.finish" => {
-                row.set_status(EventStatus::Closed);
-                None
+        match (kind, ends) {
+            ("stream.snapshot", _) => event.payload.clone_into(&mut row.snapshot),
+            ("stream.finish", _) => row.set_status(EventStatus::Closed),
+            (_, Some(status)) => {
+                let mut fields = payload::end(event.payload);
+                if room == Err(Refused::TooLarge) {
+                    fields.snapshot = None;
+                    fields.error = fields.error.chars().take(ERROR_CHARS_MIN).collect();
+                }
+                end(&mut row, status, fields, old.is_some_and(|key| !key.text.is_empty()));
             }
-            "stream.snapshot" => {
-                event.payload.clone_into(&mut row.snapshot);
-                None
-            }
-            _ => None,
-        };
-        if let Some(status) = ends {
-            end(&mut row, status, event.payload, old.is_some_and(|key| !key.text.is_empty()));
+            _ => {}
         }
         Ok(Some(Next { row, absorbed: absorbed(api, event) }))
     }
@@ -239,14 +270,15 @@ impl State {
                 keys.push(next.row.clone());
             }
         }
-        let events = Events { revision: self.revision + 1, writer, last_seq, keys, absorbed };
+        let events = Events { revision: self.revision + 1, writer, last_seq, keys, absorbed, omitted: false };
         let changes = self.keys.iter().map(|key| key.changes).collect();
-        Save { change: EventsChange { of: Some(of), events: Some(events), pieces }, changes, next }
+        Save { change: EventsChange { of: Some(of), events: Some(events), pieces }, changes, next, resumed: self.resumed }
     }
 
     /// Notes that the cluster has stored a save.
     pub(super) fn saved(&mut self, save: Save) {
         self.revision += 1;
+        self.resumed &= !save.resumed;
         for (key, changes) in self.keys.iter_mut().zip(save.changes) {
             key.saved_changes = changes;
         }
@@ -268,8 +300,7 @@ impl State {
 }
 
 /// Ends a key. Its final content is the text of its deltas, or else the payload of the last delta, or else the snapshot of this event.
-fn end(row: &mut EventKey, status: EventStatus, payload: &str, has_text: bool) {
-    let end = payload::end(payload);
+fn end(row: &mut EventKey, status: EventStatus, end: payload::End, has_text: bool) {
     let last = std::mem::take(&mut row.payload);
     if has_text {
         row.snapshot.clear();

@@ -296,8 +296,12 @@ impl Bench {
 #[test]
 fn words_go_out_at_once_and_are_saved_together() {
     let mut b = Bench::new();
-    b.cluster.stream =
-        Some(pb::StreamRow { channel: Some(pb::ChannelRef { id: "g".into(), r#type: 2 }), from_uid: "bot".into(), message_id: 7 });
+    b.cluster.stream = Some(pb::StreamRow {
+        channel: Some(pb::ChannelRef { id: "g".into(), r#type: 2 }),
+        from_uid: "bot".into(),
+        message_id: 7,
+        deleted: false,
+    });
     for word in ["你", "好"] {
         b.send(event(0, "Stream.Delta", &text(word)));
     }

@@ -34,7 +34,7 @@ impl<'a> Hand<'a> {
             command: Command::of(deliver),
             message_id: deliver.message.message_id,
             from_uid: deliver.message.from_uid,
-            tells: deliver.channel_type != ChannelType::AGENT && out.tells_offline(),
+            tells: deliver.channel_type != ChannelType::AGENT && !common.is_edit_command() && out.tells_offline(),
             body,
             now,
         }
@@ -127,7 +127,7 @@ impl Push {
             hand.command.iter().for_each(|command| conn.commands.push(command));
             // Users of suspended apps were already reported together with the other offline receivers.
             if !conn.asleep && hand.may_be_missed(uid) {
-                conn.unacked.may_be_missed(hand.body);
+                conn.unacked.may_be_missed();
             }
         }
     }
@@ -144,14 +144,14 @@ impl Push {
         }
         let (view, keyless) = (hand.common.view(uid), conn.encrypted && conn.keys.is_none() && !conn.json);
         let added = if keyless { None } else { self.frames.add(conn, view, |frame| hand.common.encode(view, conn, frame)).ok() };
-        let Some(frame) = added else {
+        let Some(frame_bytes) = added else {
             self.counts.unsendable += 1;
             return false;
         };
         self.counts.recvs += 1;
-        self.counts.recv_bytes += u64::try_from(frame.len()).unwrap_or(0);
+        self.counts.recv_bytes += u64::try_from(frame_bytes).unwrap_or(0);
         if hand.common.wants_ack() {
-            self.counts.given_up += conn.unacked.push((hand.message_id, hand.common.seq()), frame, hand.now.mono_ms);
+            self.counts.given_up += conn.unacked.push((hand.message_id, hand.common.seq()), hand.body, frame_bytes, hand.now.mono_ms);
             if !conn.listed {
                 conn.listed = true;
                 self.scan.push(conn.id);

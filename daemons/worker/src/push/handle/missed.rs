@@ -17,6 +17,15 @@ impl Push {
         }
     }
 
+    /// Handles a connection that another worker takes over. That worker does not know its unacknowledged messages, so with `webhook.offlineAfter` they
+    /// are reported now. This may cause a notice for a message whose RECVACK is on its way, but loses none.
+    pub(super) fn released(&mut self, mut conn: Conn) {
+        if self.policy.asleep_ms.is_some() {
+            self.left.add(&conn.uid, conn.unacked.missed());
+            self.left.is_asleep(&conn.uid, 0);
+        }
+    }
+
     pub(super) fn has_master(&self, uid: &str) -> bool {
         self.sessions.standing(&self.sessions.of(uid)) == Standing::OnlineMaster
     }

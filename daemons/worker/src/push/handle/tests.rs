@@ -1,6 +1,7 @@
 use std::collections::BTreeMap;
 
 use wk_link::item::{Bound, Closed, Deliver, EditNotice, Encoder, EventOut, Offline, Receipt, Receivers, Recvack, Session};
+use wk_proto::cluster::v1 as pb;
 use wk_types::{Bucket, ChannelType, DeviceFlag, DeviceLevel, NodeId, Place};
 use wk_wire::Flags;
 
@@ -69,6 +70,12 @@ impl Out for Sink {
 }
 
 const POLICY: Policy = Policy { interval_ms: 60, scan_ms: 10, max: 5, asleep_ms: None };
+
+/// Answers the comparison of the due frames with this state of their messages.
+fn resend(push: &mut Push, current: &pb::Current, now_ms: u64, out: &mut Sink) {
+    let copies = push.resends_to_check().expect("due frames");
+    push.resend(Some(&vec![current.clone(); copies.len()]), at(now_ms), out);
+}
 
 fn at(ms: u64) -> Now {
     Now { mono_ms: ms, unix_ms: 0 }
@@ -351,6 +358,7 @@ fn resends_until_the_recvack() {
     push.tick(at(1030), 0, &mut out);
     assert_eq!(out.resent, []);
     push.tick(at(1060), 0, &mut out);
+    resend(&mut push, &pb::Current::default(), 1060, &mut out);
     // Same bytes; the unstored message (flag noPersist) is never repeated.
     assert_eq!(out.resent, [(me, out.sent[0].1.clone())]);
     // Acknowledge a wrong id, then the right id, then the right id again when no frame waits any more.
@@ -359,6 +367,7 @@ fn resends_until_the_recvack() {
         assert_eq!(push.counts.misnamed, misnamed, "{id}");
     }
     push.tick(at(2000), 0, &mut out);
+    assert_eq!(push.resends_to_check(), None);
     assert_eq!((out.resent.len(), push.unacked(), push.scan.len()), (1, 0, 0));
 }
 

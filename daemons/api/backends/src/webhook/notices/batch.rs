@@ -23,11 +23,21 @@ pub(super) struct Batch {
     suspect: Option<Suspect>,
     /// Number of requests into which the receivers of the first message are divided.
     pub(super) pieces: usize,
+    /// Number of units at the front that were just compared with the stored messages.
+    pub(super) refreshed: usize,
 }
 
 impl Batch {
     pub(super) fn new(units: Vec<Unit>, rules: Rules) -> Self {
-        let mut batch = Self { units: units.into(), trial: Trial::new(rules.units()), sent: 0, resume_at: None, suspect: None, pieces: 1 };
+        let mut batch = Self {
+            units: units.into(),
+            trial: Trial::new(rules.units()),
+            sent: 0,
+            resume_at: None,
+            suspect: None,
+            pieces: 1,
+            refreshed: 0,
+        };
         batch.sent = batch.first();
         batch
     }
@@ -77,12 +87,18 @@ impl Batch {
 
     /// Marks the request as in flight.
     pub(super) fn mark_sent(&mut self) {
-        self.resume_at = None;
+        (self.resume_at, self.refreshed) = (None, 0);
+    }
+
+    /// Sets the time of the next request, after [`Self::mark_sent`].
+    pub(super) fn resume(&mut self, at: Instant) {
+        self.resume_at = Some(at);
     }
 
     /// Removes and returns the units of the next request. Used when there is nothing to send for them.
     pub(super) fn take_unsent(&mut self) -> Vec<Unit> {
         let silent = self.units.drain(..self.sent).collect();
+        self.refreshed = self.refreshed.saturating_sub(self.sent);
         self.sent = self.first();
         silent
     }

@@ -26,12 +26,13 @@ use wk_telemetry::RateLimited;
 use super::batch::Batch;
 use super::body::{Encoded, Keeper, Next, Notice, Rules, Unit};
 use super::store::Store;
-use super::{HELD_MAX, Held};
+use super::{HELD_MAX, Held, refresh};
 use crate::limits::{SPOOL_AGE_MAX, SPOOL_READ_MAX, WEBHOOK_BODY_BYTES_MAX, WEBHOOK_IN_DOUBT_MAX};
 use crate::webhook::endpoint::Endpoint;
 use crate::webhook::sender::Post;
 
 mod keeping;
+mod refreshing;
 
 /// Time for requests in flight to finish when the process stops. After this time, their notices are written to the spool.
 const STOP_GRACE: Duration = Duration::from_secs(2);
@@ -75,6 +76,10 @@ pub(super) struct NoticeQueue {
     skips: watch::Receiver<u64>,
     /// Requests in flight.
     posts: JoinSet<Answer>,
+    /// Comparisons with the stored messages that are in flight.
+    comparisons: JoinSet<refreshing::Comparison>,
+    /// See [`refresh::Moment::unread_for`].
+    pub(super) unread_for: Duration,
     batches: BTreeMap<u64, Batch>,
     last_batch: u64,
     /// Numbers of the last request and of the newest accepted one.
@@ -136,6 +141,8 @@ impl NoticeQueue {
             endpoint,
             metrics,
             posts: JoinSet::new(),
+            comparisons: JoinSet::new(),
+            unread_for: refresh::UNREAD_FOR,
             batches: BTreeMap::new(),
             last_batch: 0,
             requests: Requests::default(),
@@ -178,6 +185,7 @@ impl NoticeQueue {
                     None => break,
                 },
                 Some(answer) = self.posts.join_next() => self.answered(answer),
+                Some(Ok(comparison)) = self.comparisons.join_next() => self.refresh(comparison),
                 Ok(()) = self.skips.changed() => self.skip(),
                 () = sleep_until(deadline) => {}
                 () = stop.cancelled() => {}
@@ -297,6 +305,10 @@ impl NoticeQueue {
     fn send(&mut self, number: u64) {
         let Some(mut batch) = self.batches.remove(&number) else { return };
         while !batch.is_empty() {
+            if self.compare(number, &mut batch) {
+                self.batches.insert(number, batch);
+                return;
+            }
             let (encoded, pieces) = self.rules.encode(&batch.next(), batch.pieces, WEBHOOK_BODY_BYTES_MAX);
             batch.pieces = pieces;
             let bodies = match encoded {

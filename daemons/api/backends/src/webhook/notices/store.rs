@@ -16,6 +16,12 @@ pub(super) trait Store: Send + Sync + 'static {
     fn is_behind(&self, time_ms: u64);
     /// Stores dead letters.
     async fn put_dead(&self, letters: Vec<pb::DeadLetter>) -> Result<(), CallError>;
+    /// Time of the last edit or removal of any message, see [`ClusterData::changed_ms`].
+    fn changed_ms(&self) -> i64;
+
+    /// Compares copies of messages with the stored ones, see [`ClusterData::current`].
+    async fn current(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError>;
+
     /// Whether the disk is nearly full, so that the oldest rows have to be removed.
     fn disk_is_short(&self) -> bool {
         false
@@ -55,6 +61,14 @@ impl Store for Kept {
 
     async fn put_dead(&self, letters: Vec<pb::DeadLetter>) -> Result<(), CallError> {
         self.cluster.put_dead(letters).await
+    }
+
+    fn changed_ms(&self) -> i64 {
+        self.cluster.changed_ms()
+    }
+
+    async fn current(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
+        self.cluster.current(copies).await
     }
 
     fn disk_is_short(&self) -> bool {

@@ -47,6 +47,14 @@ impl Memory {
 
 #[tonic::async_trait]
 impl Store for Memory {
+    fn changed_ms(&self) -> i64 {
+        0
+    }
+
+    async fn current(&self, copies: &[pb::MessageCopy]) -> Result<Vec<pb::Current>, CallError> {
+        Ok(vec![pb::Current::default(); copies.len()])
+    }
+
     async fn put(&self, rows: &[&[Item]]) -> Result<Vec<Place>, Unwritten> {
         let full = || pb::Error { code: pb::Code::DiskFull.into(), ..Default::default() }.into();
         let checked = self.check().and_then(|()| if self.full.load(Ordering::Relaxed) { Err(full()) } else { Ok(()) });

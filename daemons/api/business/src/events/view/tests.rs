@@ -7,7 +7,7 @@ fn key(name: &str, status: EventStatus, seq: u64, text: &str) -> pb::EventKey {
 }
 
 fn shown(keys: Vec<pb::EventKey>, snapshots: bool) -> Value {
-    serde_json::to_value(fields("no", pb::Events { keys, ..pb::Events::default() }, snapshots, true)).unwrap()
+    serde_json::to_value(fields("no", pb::Events { keys, ..pb::Events::default() }, snapshots)).unwrap()
 }
 
 #[test]
@@ -58,10 +58,11 @@ fn a_text_that_a_backend_has_replaced_is_not_shown() {
             stream_no: "",
             payload: payload.as_bytes(),
         };
-        let edited = (version > 0).then_some(Edited { version, time_ms: 1, request: 0 });
+        let edited =
+            (version > 0).then_some(Edited { version, time_ms: 1, request: 0, change: wk_proto::cluster::v1::MessageChange::Unspecified });
         let message = MessageResp::new("g", ChannelType::GROUP, &Stored { message_seq: 1, timestamp_s: 1, message, edited });
         let events = pb::Events { keys, ..pb::Events::default() };
-        is_replaced(&message, &fields("no", events, true, true).unwrap())
+        is_replaced(&message, &fields("no", events, true).unwrap())
     };
     let replaced = |payload: &str, version, status| replaced_in(payload, version, vec![key("main", status, 1, "你好")]);
     assert!(!replaced("thinking", 0, EventStatus::Closed), "the node does not complete every payload");
@@ -76,7 +77,7 @@ fn a_text_that_a_backend_has_replaced_is_not_shown() {
 
 #[test]
 fn a_message_ends_with_its_text_or_as_a_whole() {
-    let is_finished = |keys: Vec<pb::EventKey>| is_finished(&pb::Events { keys, ..pb::Events::default() });
+    let is_finished = |keys: Vec<pb::EventKey>| pb::Events { keys, ..pb::Events::default() }.is_finished();
     let (tool, main) = (key("tool", EventStatus::Open, 0, ""), key("main", EventStatus::Open, 0, "a"));
     assert!(!is_finished(vec![]) && !is_finished(vec![main.clone(), key("tool", EventStatus::Closed, 1, "")]));
     assert!(is_finished(vec![tool, key("main", EventStatus::Cancelled, 1, "a")]));
@@ -101,4 +102,16 @@ fn synced_events_tell_what_is_stored() {
     assert_eq!(payload(running), json!(5));
     let failed = pb::EventKey { error: "x".into(), ..key("main", EventStatus::Error, 3, "") };
     assert_eq!(payload(failed), json!({"status": "error", "end_reason": 0, "error": "x"}));
+}
+
+#[test]
+fn values_end_with_the_budget_and_private_ones_do_not_use_it() {
+    let private = pb::EventKey { private: true, ..key("tool", EventStatus::Open, 0, "a long secret") };
+    let mut budget = pb::EventsRequest { of: Vec::new(), values_max: Some(5), public: true };
+    let texts = ["abc", "abc", "a"].map(|text| {
+        let mut events = pb::Events { keys: vec![key("main", EventStatus::Open, 0, text), private.clone()], ..pb::Events::default() };
+        budget.fit(&mut events);
+        (events.value_bytes(), events.omitted)
+    });
+    assert_eq!(texts, [(3, false), (0, true), (0, true)]);
 }

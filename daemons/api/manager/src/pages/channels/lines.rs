@@ -5,6 +5,7 @@ use wk_business::dto::MessageResp;
 
 use super::name::person;
 use super::texts::Words;
+use crate::pages::messages::edit_mark::EditMark;
 use crate::pages::path;
 use crate::pages::users::address_of;
 
@@ -37,6 +38,7 @@ pub(super) struct Message {
     pub(super) says: Option<Says>,
     /// Special properties, in words.
     pub(super) notes: Vec<&'static str>,
+    pub(super) edit: Option<EditMark>,
 }
 
 /// Readable payload.
@@ -72,6 +74,7 @@ fn line(message: &MessageResp, open: bool, t: Words) -> Message {
         notes.push(t.command());
     }
     let payload = streamed.map(|stream| &stream.stream_data).filter(|text| !text.is_empty()).unwrap_or(&message.payload);
+    let edit = EditMark::of(message);
     Message {
         seq: message.message_seq,
         from: person(&message.from_uid, t),
@@ -79,8 +82,9 @@ fn line(message: &MessageResp, open: bool, t: Words) -> Message {
         href: path(&["messages", &message.message_idstr]),
         at_ms: i64::from(message.timestamp) * 1000,
         bytes: u64::try_from(payload.len()).unwrap_or(0),
-        says: open.then(|| read(payload, t)),
+        says: open.then(|| edit.as_ref().filter(|edit| edit.is_recall()).and_then(|_| notice(payload)).unwrap_or_else(|| read(payload, t))),
         notes,
+        edit,
     }
 }
 
@@ -101,6 +105,13 @@ fn read(payload: &[u8], t: Words) -> Says {
         },
         _ => Says::Text(cut(text)),
     }
+}
+
+/// Renders a system notice as the SDKs do: `{0}` in its `content` is the first name in `extra`.
+fn notice(payload: &[u8]) -> Option<Says> {
+    let fields: Value = serde_json::from_slice(payload).ok()?;
+    let name = fields["extra"][0]["name"].as_str().or(fields["revoker"].as_str()).unwrap_or_default();
+    Some(Says::Text(cut(&fields["content"].as_str()?.replacen("{0}", name, 1))))
 }
 
 fn cut(text: &str) -> String {

@@ -8,7 +8,7 @@ use tonic::{Request, Status};
 use wk_business::actions::Action;
 use wk_business::operators::rights::NODE;
 use wk_business::text::unix_ms;
-use wk_config::events::MSG_NOTIFY;
+use wk_config::events::{MSG_NOTIFY, MSG_UPDATED};
 use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::webhooks_server::Webhooks as _;
 use wk_proto::cluster::v1 as cluster;
@@ -177,7 +177,7 @@ pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, v
         dead,
         from,
         ask: Some(v.asked("ask")).filter(|ask| v.may(NODE) && ASKS.contains(&ask.as_str())).unwrap_or_default(),
-        has_messages: of.events.iter().any(|event| event == MSG_NOTIFY),
+        has_messages: of.events.iter().any(|event| event == MSG_NOTIFY || event == MSG_UPDATED),
         replays: REPLAYS.into_iter().map(|minutes| (minutes, t.span(minutes * 60_000))).collect(),
         of,
         v: &v,

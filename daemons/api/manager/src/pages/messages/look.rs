@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
-use wk_business::dto::AskedId;
+use wk_business::dto::{AskedId, MessageResp};
 use wk_business::node::NodeError;
 use wk_link::record::Stored;
 use wk_proto::cluster::v1 as pb;
+use wk_types::ChannelType;
 
+use super::edit_mark::EditMark;
 use super::named::named;
 use super::{Asked, talks};
 use crate::limits::FIND_ID_WITHIN;
@@ -34,6 +36,9 @@ pub(super) struct Shown {
     pub(super) client_msg_no: String,
     pub(super) stored_ms: i64,
     pub(super) bytes: u64,
+    /// Number of edits.
+    pub(super) version: u32,
+    pub(super) edit: Option<EditMark>,
 }
 
 impl Shown {
@@ -240,6 +245,8 @@ fn shown(channel: &pb::ChannelRef, records: &[u8]) -> Option<Shown> {
         client_msg_no: message.client_msg_no.to_owned(),
         stored_ms: stored.timestamp_s.saturating_mul(1000),
         bytes: message.payload.len() as u64,
+        version: stored.version(),
+        edit: EditMark::of(&MessageResp::as_sent("", ChannelType(0), stored)),
     })
 }
 
@@ -249,7 +256,17 @@ pub(super) mod tests {
 
     pub(in super::super) fn message() -> Shown {
         let channel = pb::ChannelRef { id: "a/b?c&d <i>".into(), r#type: 2 };
-        Shown { id: 7, seq: 64, channel, from_uid: "ann".into(), client_msg_no: String::new(), stored_ms: 0, bytes: 3 }
+        Shown {
+            id: 7,
+            seq: 64,
+            channel,
+            from_uid: "ann".into(),
+            client_msg_no: String::new(),
+            stored_ms: 0,
+            bytes: 3,
+            version: 0,
+            edit: None,
+        }
     }
 
     #[test]

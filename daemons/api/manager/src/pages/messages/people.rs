@@ -132,7 +132,9 @@ mod tests {
 
     #[test]
     fn a_receiver_has_it_read_it_or_was_away() {
-        let has = |uid: &str, online, read| Has::of(&Reader { uid: uid.into(), online, read_to_msg_seq: read, unread: None }, &message());
+        let has = |uid: &str, online, read| {
+            Has::of(&Reader { uid: uid.into(), online, read_to_msg_seq: read, unread: None, joined_after_msg_seq: None }, &message())
+        };
         assert_eq!([has("ann", Some(0), None), has("ben", Some(0), Some(64))], [Has::Wrote, Has::Read]);
         assert_eq!(
             [has("ben", Some(1), Some(63)), has("ben", Some(0), None), has("ben", None, None)],

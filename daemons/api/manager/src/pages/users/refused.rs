@@ -41,6 +41,7 @@ texts! {
     do_no_token(flag) = "The app must send the token that your backend has set with POST /user/token, device_flag {flag}.", "客户端须发送业务后端通过 POST /user/token 设置的令牌，device_flag 为 {flag}。";
     do_not_set(flag) = "Set one with POST /user/token, device_flag {flag}. Each type of device has its own; signing a device out removes it.", "请用 POST /user/token 设置，device_flag 为 {flag}。每种设备类型有各自的令牌；登出设备会移除令牌。";
     do_wrong_token(flag) = "The app has an old token, or the token of another type of device. Give it the newest, or set one with POST /user/token, device_flag {flag}.", "客户端使用了旧令牌或其他设备类型的令牌。请提供最新令牌，或用 POST /user/token 重新设置，device_flag 为 {flag}。";
+    do_signed_token_because(cause) = "Cause: {cause}.", "原因：{cause}。";
     do_signed_token = "It has expired, was issued before the device was signed out, is for another user or type of device, or was signed with another secret than clients.secret. The app has to fetch a new one from your backend.", "令牌已过期、签发于设备登出之前、属于其他用户或设备类型，或签名密钥与 clients.secret 不同。客户端需要向您的后端获取新令牌。";
     do_manager_token = "It must send the value of managerToken.", "须发送 managerToken 的值。";
     do_bad_key = "The app is an unknown or outdated client: use a current SDK.", "不是已知客户端或版本过旧：请使用最新的 SDK。";
@@ -107,6 +108,8 @@ fn explain(t: Lang, refused: &RefusedLogin, device: &str) -> (String, String) {
         Cause::NoToken => (t.why_no_token().to_owned(), t.do_no_token(flag)),
         Cause::TokenNotSet => (t.why_not_set(device), t.do_not_set(flag)),
         Cause::WrongToken => (t.why_wrong_token().to_owned(), t.do_wrong_token(flag)),
+        Cause::SignedToken if !refused.detail.is_empty() => (t.why_signed_token().to_owned(), t.do_signed_token_because(&refused.detail)),
+        // UNTIL 0.5: an older user worker does not name the cause.
         Cause::SignedToken => plain(t.why_signed_token(), t.do_signed_token()),
         Cause::ManagerToken => plain(t.why_manager_token(), t.do_manager_token()),
         Cause::BadKey => plain(t.why_bad_key(), t.do_bad_key()),

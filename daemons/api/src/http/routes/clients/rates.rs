@@ -1,7 +1,7 @@
-//! Limits for each user: the rate of requests, and the number of requests in flight. The rate limit uses a table of counters with a fixed size.
+//! Limits for each user: the rate of requests, and the number of requests in flight. A rate limit uses a table of counters with a fixed size.
 
 use std::collections::HashMap;
-use std::hash::{BuildHasher as _, RandomState};
+use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -10,37 +10,54 @@ use wk_business::limits::CLIENT_REQUESTS_AT_ONCE;
 
 use crate::limits::{CLIENT_COUNTERS, CLIENT_REQUEST_EVERY};
 
-/// Limits the rate of each user's requests. Each counter is a time: a request moves it forward by [`CLIENT_REQUEST_EVERY`], and is refused if the
+/// Limits the rate of requests for each key. Each counter is a time: a request moves it forward by `every`, and is refused if the
 /// counter would get too far ahead of the clock.
 #[derive(Debug)]
 pub(super) struct Rates {
     start: Instant,
     /// Random, so that nobody can choose a name that shares a counter with another one.
     seed: RandomState,
-    /// Unit: ms since `start`.
-    over_ms: Box<[AtomicU64]>,
+    every: Duration,
+    burst: u32,
+    /// Unit: µs since `start`.
+    over_us: Box<[AtomicU64]>,
 }
 
 impl Default for Rates {
+    /// Creates the limit for all requests of a user.
     fn default() -> Self {
-        let over_ms = (0..CLIENT_COUNTERS).map(|_| AtomicU64::new(0)).collect();
-        Self { start: Instant::now(), seed: RandomState::new(), over_ms }
+        Self::new(CLIENT_REQUEST_EVERY, CLIENT_REQUESTS_AT_ONCE)
     }
 }
 
 impl Rates {
-    /// Counts a request of this user. False: there were too many.
-    pub(super) fn take(&self, uid: &str) -> bool {
-        self.take_at(uid, self.start.elapsed())
+    pub(super) fn new(every: Duration, burst: u32) -> Self {
+        let over_us = (0..CLIENT_COUNTERS).map(|_| AtomicU64::new(0)).collect();
+        Self { start: Instant::now(), seed: RandomState::new(), every, burst, over_us }
     }
 
-    fn take_at(&self, uid: &str, now: Duration) -> bool {
-        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let (now, every) = (ms(now), ms(CLIENT_REQUEST_EVERY));
-        let latest = now.saturating_add(every * u64::from(CLIENT_REQUESTS_AT_ONCE));
-        let place = usize::try_from(self.seed.hash_one(uid) % self.over_ms.len() as u64).unwrap_or(0);
-        let next = |over: u64| Some(over.max(now) + every).filter(|over| *over <= latest);
-        self.over_ms[place].fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
+    /// Counts a request. False: there were too many.
+    pub(super) fn take(&self, key: impl Hash) -> bool {
+        self.take_at(key, self.start.elapsed())
+    }
+
+    /// Whether [`Self::take`] would succeed now.
+    pub(super) fn has_left(&self, key: impl Hash) -> bool {
+        self.next(self.counter(key).load(Ordering::Relaxed), self.start.elapsed()).is_some()
+    }
+
+    fn take_at(&self, key: impl Hash, now: Duration) -> bool {
+        self.counter(key).fetch_update(Ordering::Relaxed, Ordering::Relaxed, |over| self.next(over, now)).is_ok()
+    }
+
+    fn counter(&self, key: impl Hash) -> &AtomicU64 {
+        &self.over_us[usize::try_from(self.seed.hash_one(key) % self.over_us.len() as u64).unwrap_or(0)]
+    }
+
+    /// Value of a counter after one more request. `None`: the request is refused.
+    fn next(&self, over_us: u64, now: Duration) -> Option<u64> {
+        let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+        Some(over_us.max(us(now)) + us(self.every)).filter(|over| *over <= us(now + self.every * self.burst))
     }
 }
 

@@ -6,14 +6,14 @@ use super::*;
 
 const TIME_MS: i64 = 1_789_300_800_000;
 
-/// Fake edit: every message has version 1, except for the third, which was deleted.
+/// Fake edit: since the api has read them, the second message was edited and the third was deleted.
 pub(super) fn edit(request: &pb::EditRequest) -> pb::EditReply {
-    let result = match (request.message_seq, request.expected_version) {
-        (3, _) => pb::EditResult::Missing,
-        (_, 1) => pb::EditResult::Done,
-        _ => return pb::EditReply { result: pb::EditResult::Conflict.into(), version: 1, time_ms: 0 },
+    let result = match request.message_seq {
+        2 => pb::EditResult::Conflict,
+        3 => pb::EditResult::Missing,
+        _ => pb::EditResult::Done,
     };
-    pb::EditReply { result: result.into(), version: 2, time_ms: TIME_MS }
+    pb::EditReply { result: result.into(), version: 1, time_ms: TIME_MS }
 }
 
 /// Fake list of edits: it has one message, and reports that more follow.
@@ -34,7 +34,7 @@ pub(super) fn edited(request: &pb::EditedRequest) -> pb::EditedReply {
         payload: b"ho",
     };
     let mut row = BytesMut::from(&encode_row(9, &encode_changed(&message, Some(7)))[..]);
-    Edited { version: 2, time_ms: TIME_MS, request: 5 }.encode(&mut row);
+    Edited { version: 2, time_ms: TIME_MS, request: 5, change: wk_proto::cluster::v1::MessageChange::Unspecified }.encode(&mut row);
     let mut records = BytesMut::new();
     Stored::encode_from_row(&mut records, 1, &row);
     pb::EditedReply { count: 1, records: records.freeze(), last_ms: TIME_MS, more: true }
@@ -42,7 +42,7 @@ pub(super) fn edited(request: &pb::EditedRequest) -> pb::EditedReply {
 
 /// A request with some of its fields replaced.
 fn request(changes: serde_json::Value) -> String {
-    let mut request = serde_json::json!({"channel_id": "g", "channel_type": 2, "message_id": "101", "expected_version": "1",
+    let mut request = serde_json::json!({"channel_id": "g", "channel_type": 2, "message_id": "101", "expected_version": "0",
         "expected_content_epoch": "0", "request_id": "r", "payload": "aG8=", "uid": "u9"});
     request.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
     request.to_string()
@@ -51,9 +51,9 @@ fn request(changes: serde_json::Value) -> String {
 #[tokio::test]
 async fn a_message_gets_another_payload() {
     let server = server(config());
-    let answer = format!(r#"{{"status":200,"data":{{"message_id":"101","message_seq":"1","version":"2","updated_at_ms":{TIME_MS}}}}}"#);
+    let answer = format!(r#"{{"status":200,"data":{{"message_id":"101","message_seq":"1","version":"1","updated_at_ms":{TIME_MS}}}}}"#);
     // Backends may send numbers, and may leave the optional fields empty.
-    let numbers = serde_json::json!({"message_id": 101, "expected_version": 1, "expected_content_epoch": 0});
+    let numbers = serde_json::json!({"message_id": 101, "expected_version": 0, "expected_content_epoch": 0});
     let pair =
         serde_json::json!({"channel_id": "u2", "channel_type": 1, "login_uid": "u1", "expected_content_epoch": "", "request_id": null});
     let rounded = serde_json::json!({"message_id": 1e18, "message_idstr": "101"});
@@ -64,14 +64,15 @@ async fn a_message_gets_another_payload() {
     let asked = pb::EditRequest {
         channel: Some(pb::ChannelRef { id: "g".into(), r#type: 2 }),
         message_seq: 1,
-        expected_version: 1,
+        expected_version: 0,
         request_id: "r".into(),
         payload: Bytes::from_static(b"ho"),
+        change: wk_proto::cluster::v1::MessageChange::BackendEdit.into(),
     };
     assert_eq!(edits[..2], [asked.clone(), asked]);
     assert_eq!(edits[2].channel.as_ref().unwrap().id, wk_types::channel::person_channel_id("u1", "u2"));
     let announced = server.fake.announced.lock();
-    assert_eq!((announced.len(), &announced[0]), (4, &("g".to_owned(), 101, 1, 2)));
+    assert_eq!((announced.len(), &announced[0]), (4, &("g".to_owned(), 101, 1, 1)));
 }
 
 #[tokio::test]
@@ -94,7 +95,8 @@ async fn an_edit_that_is_refused_has_a_code() {
         (json!({"payload": large}), 400, "invalid_request"),
         (json!({"message_id": "999"}), 404, "message_not_found"),
         (json!({"message_id": "103"}), 404, "message_not_found"),
-        (json!({"expected_version": "0"}), 409, "version_conflict"),
+        (json!({"message_id": "102"}), 409, "version_conflict"),
+        (json!({"expected_version": "1"}), 409, "version_conflict"),
         (json!({"expected_content_epoch": "5"}), 409, "content_epoch_conflict"),
         (json!({"channel_id": "commands"}), 422, "message_not_updatable"),
         (json!({"channel_id": "streams"}), 422, "message_not_updatable"),

@@ -77,6 +77,10 @@ impl Port {
         for path in OF_CHANNELS {
             let (status, answer) = self.ask(uid, path, &asked).await;
             assert!(matches!(status, 200 | 403), "{path} {uid} {id} {kind}: {status} {answer}");
+            if kind == 8 && path.ends_with("/readers") {
+                assert_eq!(status, 403, "the receivers of a command stay private: {path} {uid}");
+                continue;
+            }
             found.push((status == 403).then(|| answer["code"].as_str().unwrap_or_default().to_owned()));
         }
         found.dedup();

@@ -68,7 +68,7 @@ async fn a_backend_learns_who_has_read_what() {
         ("channel_id=u1&channel_type=1", "login_uid不能为空！"),
         ("channel_id=g&channel_type=2&limit=1001", "limit: at most 1000"),
         ("channel_id=g&channel_type=2&limit=-1", "limit: expected a whole number"),
-        ("channel_id=g&channel_type=2&uid=u1", "数据格式有误！"),
+        ("channel_id=g&channel_type=2&loginUid=u1", "数据格式有误！"),
     ] {
         let (status, text) = server.get(&format!("/channel/readers?{query}")).await;
         assert!(status == 400 && text.contains(word), "{query}: {text}");

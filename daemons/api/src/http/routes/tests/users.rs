@@ -22,6 +22,15 @@ async fn users() {
 }
 
 #[tokio::test]
+async fn a_sign_out_that_may_not_be_stored_is_not_confirmed_if_tokens_are_signed() {
+    let mut config = config();
+    config.clients.secret = vec![wk_config::Secret::new("0123456789abcdef0123456789abcdef")];
+    let server = server(config);
+    server.fake.fails.store(true, Ordering::Relaxed);
+    assert_eq!(server.post("/user/device_quit", r#"{"uid":"u1","device_flag":1}"#).await.0, 503);
+}
+
+#[tokio::test]
 async fn system_accounts_are_stored_before_the_workers_hear_of_them() {
     use pb::command::Change;
     let server = server(config());

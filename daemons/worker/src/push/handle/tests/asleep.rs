@@ -167,3 +167,15 @@ fn a_late_message_rings_a_phone_that_sleeps_by_then() {
     night.push.run(at(night.now_ms), &mut night.out);
     assert_eq!((night.rings_within(2 * LEFT_FOR_MS), night.out.sent.len()), (1, 2));
 }
+
+#[test]
+fn a_worker_that_gives_a_user_away_reports_what_is_unacknowledged() {
+    for (asleep_ms, rings) in [(Some(ASLEEP_MS), 1), (None, 0)] {
+        let mut night = Night::new(asleep_ms, &[PHONE]);
+        night.send(1);
+        night.send(2);
+        night.ack(PHONE, 1);
+        night.push.keep(|_| false);
+        assert_eq!(night.rings_within(100), rings);
+    }
+}

@@ -1,0 +1,121 @@
+//! Ends streams whose backend has stopped writing, so that phones get their text (`docs/protocol/semantics.md` §13.7).
+//!
+//! The cluster keeps a list of the streams that may be open, so no crash loses one. The idle time is measured in memory, and starts again with this
+//! process.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use prost::Message as _;
+use serde::Deserialize;
+use tokio::time::{Instant, sleep};
+use wk_link::item::Event;
+use wk_proto::cluster::v1 as pb;
+use wk_proto::events::{MAIN, TIMEOUT_EVENT, change_open_streams, open_streams};
+use wk_rpc::clock::{monotonic_ms, unix_ms};
+use wk_types::ChannelType;
+use wk_types::channel::named_id;
+use wk_types::features::CHANGES;
+
+use crate::conversations::answers;
+use crate::limits::{IDLE_STREAMS_ENDED_AT_ONCE, IDLE_STREAMS_PAGE, IDLE_STREAMS_PERIOD};
+use crate::node::{Node, NodeError};
+use crate::text::fnv1a64;
+
+/// Revision of each open stream by its client number, and the time at which that revision was first seen.
+type Activity = HashMap<String, (u64, Instant)>;
+
+/// Whether the node writes the text of a stream into this payload.
+pub(crate) fn has_content(payload: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Fields {
+        #[serde(rename = "content")]
+        _content: String,
+    }
+    serde_json::from_slice::<Fields>(payload).is_ok()
+}
+
+/// Ends the streams that have had no event for `timeout`, and removes ended ones from the list. A zero `timeout` ends none. Runs until it is dropped.
+pub async fn end_idle_streams(node: Arc<dyn Node>, timeout: Duration) {
+    let timeout = if timeout.is_zero() { Duration::MAX } else { timeout };
+    let mut activity = Activity::new();
+    loop {
+        sleep((timeout / 10).clamp(IDLE_STREAMS_PERIOD.0, IDLE_STREAMS_PERIOD.1)).await;
+        if node.features() >= CHANGES {
+            match sweep(&*node, &activity, timeout).await {
+                Ok(now) => activity = now,
+                Err(err) => tracing::debug!(%err, "open streams were not checked"),
+            }
+        }
+    }
+}
+
+async fn sweep(node: &dyn Node, before: &Activity, timeout: Duration) -> Result<Activity, NodeError> {
+    let (mut activity, mut after) = (Activity::new(), String::new());
+    loop {
+        let page = node.scan(pb::ScanRequest { list: Some(open_streams()), after, limit: IDLE_STREAMS_PAGE }).await?;
+        let mut numbers: Vec<String> = page.members.into_iter().map(|member| member.uid).collect();
+        let Some(last) = numbers.last().cloned() else { return Ok(activity) };
+        let mut idle = Vec::new();
+        for (number, row, revision) in open(node, &numbers).await? {
+            let since = before.get(&number).filter(|(known, _)| *known == revision).map_or_else(Instant::now, |(_, since)| *since);
+            // Without a timeout the list need not keep the stream.
+            if timeout < Duration::MAX {
+                activity.insert(number.clone(), (revision, since));
+            }
+            if since.elapsed() >= timeout {
+                idle.push((number, row, revision));
+            }
+        }
+        stream::iter(idle)
+            .for_each_concurrent(IDLE_STREAMS_ENDED_AT_ONCE, |(number, row, revision)| end(node, number, row, revision))
+            .await;
+        numbers.retain(|number| !activity.contains_key(number));
+        if !numbers.is_empty() {
+            node.propose(vec![change_open_streams(pb::command::Change::Remove, numbers)]).await?;
+        }
+        if !page.more {
+            return Ok(activity);
+        }
+        after = last;
+    }
+}
+
+/// Returns the client number, row and revision of those streams that have not ended.
+async fn open(node: &dyn Node, numbers: &[String]) -> Result<Vec<(String, pb::StreamRow, u64)>, NodeError> {
+    let queries = numbers.iter().map(|number| pb::Query { of: Some(pb::query::Of::Row(pb::StreamRow::key(number))) }).collect();
+    let row = |(number, answer): (&String, pb::Answer)| Some((number.clone(), pb::StreamRow::decode(&*answer.value?).ok()?));
+    let rows: Vec<_> = numbers.iter().zip(answers(node, queries).await?).filter_map(row).filter(|(_, row)| !row.deleted).collect();
+    let of = rows.iter().map(|(number, row)| pb::EventsOf { channel: row.channel.clone(), client_msg_no: number.clone() }).collect();
+    let all = rows.into_iter().zip(node.events(pb::EventsRequest { of, values_max: Some(0), public: false }).await?);
+    Ok(all.filter(|(_, events)| !events.is_finished()).map(|((number, row), events)| (number, row, events.revision)).collect())
+}
+
+/// Sends the `stream.error` that the backend did not send. After a failure the next sweep sends it again.
+async fn end(node: &dyn Node, client_msg_no: String, row: pb::StreamRow, revision: u64) {
+    let (channel, id) = (row.channel.unwrap_or_default(), format!("{TIMEOUT_EVENT}{revision}"));
+    let channel_type = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
+    let event = Event {
+        number: 0,
+        digest: fnv1a64(id.as_bytes()),
+        accepted_ms: monotonic_ms(),
+        occurred_at_ms: unix_ms(),
+        message_id: row.message_id,
+        channel_type,
+        channel_id: &channel.id,
+        named: named_id(channel_type, &channel.id, "", &row.from_uid),
+        from_uid: &row.from_uid,
+        client_msg_no: &client_msg_no,
+        id: &id,
+        kind: "stream.error",
+        key: MAIN,
+        visibility: "",
+        payload: r#"{"error":"timeout"}"#,
+    };
+    match node.event(event).await.map(|outcome| outcome.refused) {
+        Ok(None) => tracing::info!(client_msg_no, channel = channel.id, "ended a stream without events (channel.streamTimeout)"),
+        failed => tracing::debug!(client_msg_no, ?failed, "an idle stream was not ended"),
+    }
+}

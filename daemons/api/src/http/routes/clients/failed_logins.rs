@@ -1,0 +1,77 @@
+//! Limits failed logins for each address. Many users may share an address, so credentials that have worked before are still checked when it is over
+//! the limit.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::rates::Rates;
+use crate::limits::CLIENT_COUNTERS;
+
+/// A uid and a token.
+type Credentials<'a> = (&'a str, &'a str);
+
+#[derive(Debug)]
+pub(super) struct FailedLogins {
+    failures: Rates,
+    seed: RandomState,
+    /// Hashes of credentials that were valid. A new one may replace an older one.
+    valid: Box<[AtomicU64]>,
+}
+
+impl Default for FailedLogins {
+    fn default() -> Self {
+        Self { failures: Rates::default(), seed: RandomState::new(), valid: (0..CLIENT_COUNTERS).map(|_| AtomicU64::new(0)).collect() }
+    }
+}
+
+impl FailedLogins {
+    /// Whether these credentials may be checked.
+    pub(super) fn admits(&self, address: IpAddr, credentials: Credentials<'_>) -> bool {
+        let (slot, hash) = self.slot(credentials);
+        slot.load(Ordering::Relaxed) == hash || self.failures.has_left(network(address))
+    }
+
+    /// Records the result of a check.
+    pub(super) fn record(&self, address: IpAddr, credentials: Credentials<'_>, is_valid: bool) {
+        let (slot, hash) = self.slot(credentials);
+        if is_valid {
+            return slot.store(hash, Ordering::Relaxed);
+        }
+        // If the slot has other credentials, they stay.
+        slot.compare_exchange(hash, 0, Ordering::Relaxed, Ordering::Relaxed).ok();
+        self.failures.take(network(address));
+    }
+
+    fn slot(&self, credentials: Credentials<'_>) -> (&AtomicU64, u64) {
+        let hash = self.seed.hash_one(credentials);
+        (&self.valid[usize::try_from(hash % self.valid.len() as u64).unwrap_or(0)], hash)
+    }
+}
+
+/// Reduces an IPv6 address to its /64, all of which usually belongs to one machine.
+fn network(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
+        address => address,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_over_the_limit_keeps_its_known_users() {
+        let (logins, address) = (FailedLogins::default(), |text: &str| text.parse::<IpAddr>().unwrap());
+        let (guesser, neighbour, other) = (address("2001:db8::1"), address("2001:db8::2"), address("192.0.2.1"));
+        logins.record(neighbour, ("ann", "right"), true);
+        let is_stopped = |n: u32| {
+            logins.record(guesser, ("ann", &n.to_string()), false);
+            !logins.admits(neighbour, ("ann", "guess"))
+        };
+        assert!((0..10_000).any(is_stopped));
+        assert!(logins.admits(neighbour, ("ann", "right")));
+        assert!(logins.admits(other, ("ann", "guess")));
+    }
+}

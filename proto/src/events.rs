@@ -63,6 +63,15 @@ impl EventKey {
         self.status().is_over() && self.event_id.starts_with(TIMEOUT_EVENT)
     }
 
+    /// Whether the backend has ended the message with this key.
+    pub fn is_final(&self) -> bool {
+        self.ends_message() && !self.has_timed_out()
+    }
+
+    fn ends_message(&self) -> bool {
+        matches!(&*self.key, MAIN | FINISH) && self.status().is_over()
+    }
+
     fn clear_value(&mut self) {
         (self.text, self.payload, self.snapshot) = Default::default();
     }
@@ -88,8 +97,18 @@ impl Events {
     }
 
     /// Whether the message has ended: with its key [`MAIN`], or with `stream.finish`. Other keys, such as those of tool calls, may stay open for ever.
+    pub fn has_ended(&self) -> bool {
+        self.keys.iter().any(EventKey::ends_message)
+    }
+
+    /// Whether the backend has ended the message, so that its text cannot grow any more.
+    pub fn is_final(&self) -> bool {
+        self.keys.iter().any(EventKey::is_final)
+    }
+
+    /// Whether the message can be edited: it has ended, or none of its keys is open.
     pub fn is_finished(&self) -> bool {
-        self.are_over() || self.keys.iter().any(|key| matches!(&*key.key, MAIN | FINISH) && key.status().is_over())
+        self.are_over() || self.has_ended()
     }
 
     /// Whether the stream has event keys, and all of them have a final status.

@@ -10,18 +10,19 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::MessageChange;
 use wk_rpc::CallError;
 use wk_types::channel::{Source, named_id, source};
-use wk_types::features::EDITS;
+use wk_types::features::{CHANGES, EDITS};
 use wk_types::limits::PAYLOAD_BYTES_MAX;
 use wk_types::{ChannelKey, ChannelType, MessageId, MessageSeq};
 
 use crate::access::{View, unavailable};
 use crate::dto::{AskedId, Blob, MessageSend, MessageUpdate, MessageUpdates, SendHeader, UpdatedMessage, UpdatedMessages, WithData};
 use crate::error::{ApiError, Code};
-use crate::events::view::{fill, is_open, streams};
+use crate::events::append::stream_of;
+use crate::events::view::{fill, status, streams};
 use crate::history::{decode_page, name_as_asked, reference, strict_log};
 use crate::ids::meant;
 use crate::limits::{REQUEST_ID_BYTES_MAX, UPDATES_LIMIT, UPDATES_LIMIT_MAX};
-use crate::node::Node;
+use crate::node::{Node, NodeError};
 use crate::sending::{self, SETTING_STREAM, SYNC_ONCE};
 use crate::text::unix_ms;
 use crate::{beginnings, room};
@@ -102,6 +103,8 @@ struct Target {
     seq: MessageSeq,
     /// Refusal for a request that can only be a retry of the last edit. It applies if the request turns out to be a new one.
     unless_retry: Option<ApiError>,
+    /// Client number and state of the message's stream.
+    stream: Option<(String, pb::Events)>,
 }
 
 /// `POST /message/update`. `author`: `None` for a backend, which may edit all messages.
@@ -119,7 +122,10 @@ pub async fn update(node: &dyn Node, request: MessageUpdate, author: Option<Auth
     if request.expected_content_epoch.0.is_some_and(|epoch| epoch != node.content_epoch()) {
         return Err(refuse(Code::ContentEpochConflict, "a backup was restored since: read the message again"));
     }
-    let Target { id: message_id, seq: message_seq, unless_retry } = find(node, &channel, (asked, expected_version), author).await?;
+    let Target { id: message_id, seq: message_seq, unless_retry, stream } = find(node, &channel, (asked, expected_version), author).await?;
+    // After a timeout or between two keys, the backend could still add text to the message.
+    let stream_to_close =
+        stream.filter(|(_, events)| !events.is_final() && (events.has_ended() || Recall::of(&request.payload.0).is_some()));
     let ask = pb::EditRequest {
         channel: Some(reference(&channel)),
         message_seq: u32::try_from(message_seq).unwrap_or(u32::MAX),
@@ -140,6 +146,9 @@ pub async fn update(node: &dyn Node, request: MessageUpdate, author: Option<Auth
     let channel_type = channel.kind;
     let receivers = Receivers::NONE;
     node.announce_edit(&EditNotice { updated_at_ms, message_id, message_seq, version, channel_type, channel_id, receivers });
+    if let Some((client_msg_no, _)) = stream_to_close {
+        close_stream(node, &channel, &client_msg_no).await.map_err(unavailable(NOT_EDITED))?;
+    }
     if let Some(author) = author {
         notify_phones(node, &channel, author.uid).await;
     }
@@ -149,6 +158,16 @@ pub async fn update(node: &dyn Node, request: MessageUpdate, author: Option<Auth
         version: version.to_string(),
         updated_at_ms,
     }))
+}
+
+/// Makes the node refuse all further events of a stream.
+async fn close_stream(node: &dyn Node, channel: &ChannelKey, client_msg_no: &str) -> Result<(), NodeError> {
+    let row = stream_of(node, client_msg_no).await?.filter(|row| row.channel == Some(reference(channel)));
+    if let Some(row) = row.filter(|_| node.features() >= CHANGES) {
+        node.propose(vec![pb::StreamRow { deleted: true, ..row }.put(client_msg_no)]).await?;
+        node.announce_deletion(&reference(channel));
+    }
+    Ok(())
 }
 
 /// Sends the command `syncMessageExtra`, after which the mobile SDKs fetch the edits of a channel. It is not stored, because they also fetch them
@@ -235,10 +254,17 @@ async fn find(
         return Err(refuse(Code::MessageNotUpdatable, "commands cannot be edited"));
     }
     let is_stream = message.setting & SETTING_STREAM != 0 && !message.client_msg_no.is_empty() && message.client_seq == 0;
-    if is_stream && is_open(node, channel, message.client_msg_no).await.map_err(&failed)? {
-        return Err(refuse(Code::MessageNotUpdatable, "the stream has not ended yet"));
+    let mut stream = None;
+    if is_stream {
+        let events = status(node, channel, message.client_msg_no).await.map_err(&failed)?;
+        // An event may have arrived between an earlier edit and its closing of the stream.
+        let is_replaced = found.edited.is_some_and(|last| last.change == MessageChange::BackendEdit);
+        if !events.is_finished() && !is_replaced {
+            return Err(refuse(Code::MessageNotUpdatable, "the stream has not ended yet"));
+        }
+        stream = Some((message.client_msg_no.to_owned(), events));
     }
-    Ok(Target { id: message.message_id, seq: *message_seq, unless_retry })
+    Ok(Target { id: message.message_id, seq: *message_seq, unless_retry, stream })
 }
 
 /// `POST /channel/messageupdates`.

@@ -103,6 +103,9 @@ pub trait Node: Send + Sync + 'static {
     async fn delete_messages(&self, request: cluster::FindRequest) -> Result<u64, NodeError>;
     /// Deletes the oldest messages of a channel. Returns their number.
     async fn clear_messages(&self, request: cluster::ClearRequest) -> Result<u64, NodeError>;
+    /// Tells the owner of a channel that streams may have been marked as deleted, so that it refuses their next event. Later events use the same link,
+    /// so they cannot overtake the notice. If it is lost, the owner notices the mark when it reads the stream again.
+    fn announce_deletion(&self, channel: &cluster::ChannelRef);
     /// Stores a token through the owner of the uid. Returns 200, or the reason of a refusal.
     async fn set_token(&self, request: worker::SetTokenRequest) -> Result<u32, NodeError>;
     /// Deletes tokens and closes connections, through the owner of the uid.
@@ -152,20 +155,6 @@ pub struct LiveNode {
 impl std::fmt::Debug for LiveNode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("LiveNode").finish_non_exhaustive()
-    }
-}
-
-impl LiveNode {
-    /// Tells the owner of a channel that messages may have been deleted, so that it refuses the next event of their streams. Later events use the same
-    /// link, so they cannot overtake the notice. If it is lost, the owner notices the deletion when it saves the stream.
-    fn announce_deletion(&self, channel: Option<&cluster::ChannelRef>, outcome: Result<u64, NodeError>) -> Result<u64, NodeError> {
-        // UNTIL 0.5: the check of the kind. An older channel worker does not know it.
-        if let Some(channel) = channel.filter(|_| self.links.knows(Kind::MessagesDeleted)) {
-            let key = ChannelKey::new(&*channel.id, ChannelType(u8::try_from(channel.r#type).unwrap_or(0)));
-            let body = Encoder::default().encode(&MessagesDeleted { channel_type: key.kind, channel_id: &key.id });
-            self.links.push(key.bucket(), Kind::MessagesDeleted, body, Keep::UntilReceived, 0);
-        }
-        outcome
     }
 }
 
@@ -229,11 +218,24 @@ impl Node for LiveNode {
     }
 
     async fn delete_messages(&self, request: cluster::FindRequest) -> Result<u64, NodeError> {
-        self.announce_deletion(request.channel.as_ref(), repeated(|| self.data.delete_messages(request.clone())).await)
+        let outcome = repeated(|| self.data.delete_messages(request.clone())).await;
+        self.announce_deletion(&request.channel.unwrap_or_default());
+        outcome
     }
 
     async fn clear_messages(&self, request: cluster::ClearRequest) -> Result<u64, NodeError> {
-        self.announce_deletion(request.channel.as_ref(), repeated(|| self.data.clear_messages(request.clone())).await)
+        let outcome = repeated(|| self.data.clear_messages(request.clone())).await;
+        self.announce_deletion(&request.channel.unwrap_or_default());
+        outcome
+    }
+
+    fn announce_deletion(&self, channel: &cluster::ChannelRef) {
+        // UNTIL 0.5: the check of the kind. An older channel worker does not know it.
+        if self.links.knows(Kind::MessagesDeleted) {
+            let key = ChannelKey::new(&*channel.id, ChannelType(u8::try_from(channel.r#type).unwrap_or(0)));
+            let body = Encoder::default().encode(&MessagesDeleted { channel_type: key.kind, channel_id: &key.id });
+            self.links.push(key.bucket(), Kind::MessagesDeleted, body, Keep::UntilReceived, 0);
+        }
     }
 
     async fn set_token(&self, request: worker::SetTokenRequest) -> Result<u32, NodeError> {

@@ -320,6 +320,7 @@ impl Node for World {
     async fn clear_messages(&self, _: pb::ClearRequest) -> Result<u64, NodeError> {
         Err(NodeError::NoId)
     }
+    fn announce_deletion(&self, _: &pb::ChannelRef) {}
     fn takes_events(&self) -> bool {
         false
     }

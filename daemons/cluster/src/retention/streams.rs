@@ -24,7 +24,7 @@ const WRITTEN_FOR_S: i64 = 3_600;
 #[derive(Debug, Clone, PartialEq)]
 pub struct Forgotten {
     of: pb::EventsOf,
-    /// Row of a stream that has not ended. It stays, marked as deleted, so that the next event is refused.
+    /// Row of a stream that its backend has not ended. It stays, marked as deleted, so that the next event is refused.
     unfinished: Option<pb::StreamRow>,
 }
 
@@ -33,7 +33,7 @@ impl Forgotten {
         let base = pb::ChannelRef { id: base_id(&channel.id).to_owned(), r#type: channel.r#type };
         let of = pb::EventsOf { channel: Some(base), client_msg_no: client_msg_no.to_owned() };
         let unfinished = match row {
-            Some(row) if !events::stored(db, &of)?.is_finished() => Some(row),
+            Some(row) if !events::stored(db, &of)?.is_final() => Some(row),
             _ => None,
         };
         Ok(Self { of, unfinished })

@@ -107,11 +107,16 @@ fn came_with_changes(command: &pb::Command) -> bool {
     }
 }
 
-/// Clears the optional fields that nodes below this feature level would drop, so that all replicas store the same rows.
+/// Clears the optional fields that nodes below this feature level would drop, so that all replicas store the same rows. A private key of a
+/// stream stays private.
 pub fn fit_features(request: &mut pb::ProposeRequest, features: u32) {
     for command in request.commands.iter_mut().filter(|_| features < CHANGES) {
         if let Some(pb::command::Change::Events(pb::EventsChange { events: Some(events), .. })) = &mut command.change {
-            events.keys.iter_mut().for_each(|key| key.private = false);
+            for key in &mut events.keys {
+                if std::mem::take(&mut key.private) && !key.is_private() {
+                    key.visibility = "private".into();
+                }
+            }
         }
     }
 }
@@ -276,6 +281,20 @@ mod tests {
         let list = pb::ListKey { list: pb::List::Deny.into(), channel: Some(pb::ChannelRef { id: channel.into(), r#type: 2 }) };
         let change = pb::ListChange { list: Some(list), members: vec![member.into()] };
         pb::Command { routing_id: routing_id.into(), change: Some(pb::command::Change::Add(change)) }
+    }
+
+    #[test]
+    fn a_private_key_stays_private_at_every_feature_level() {
+        let request = |private, visibility: &str| {
+            let keys = vec![pb::EventKey { private, visibility: visibility.into(), ..pb::EventKey::default() }];
+            let change = pb::EventsChange { events: Some(pb::Events { keys, ..pb::Events::default() }), ..pb::EventsChange::default() };
+            pb::ProposeRequest { commands: vec![pb::Command { routing_id: "g".into(), change: Some(pb::command::Change::Events(change)) }] }
+        };
+        for (features, expected) in [(CHANGES - 1, request(false, "private")), (CHANGES, request(true, ""))] {
+            let mut fitted = request(true, "");
+            fit_features(&mut fitted, features);
+            assert_eq!(fitted, expected);
+        }
     }
 
     fn check(commands: Vec<pb::Command>) -> Result<Vec<Bucket>, Refusal> {

@@ -102,6 +102,27 @@ async fn an_answer_whose_backend_has_died_reaches_phones_and_can_still_be_contin
 }
 
 #[tokio::test]
+async fn a_paused_answer_cannot_be_continued_after_a_recall_or_a_deletion() -> anyhow::Result<()> {
+    let lab = Lab::start(Settings { other: "channel: {streamTimeout: 3s}", ..Settings::default() }).await?;
+    let (recalled, deleted, thinking) = (lab.stream("recalled").await?, lab.stream("deleted").await?, lab.stream("thinking").await?);
+    lab.event("thinking", "close", &json!({"event_key": "tool"})).await?;
+    for number in ["recalled", "deleted"] {
+        lab.delta(number, number).await?;
+    }
+    for number in ["recalled", "deleted"] {
+        lab.hears("msg.updated", number).await?;
+    }
+    ensure!(edit(&lab.api, TEAM, recalled, 1, "removed").await?.0 == 200);
+    delete(&lab.api, TEAM, deleted).await?;
+    delete(&lab.api, TEAM, thinking).await?;
+    for number in ["recalled", "deleted", "thinking"] {
+        ensure!(is_closed(lab.delta(number, " more").await?), "{number}");
+    }
+    ensure!(edit(&lab.api, TEAM, recalled, 2, "removed again").await?.0 == 200);
+    Ok(())
+}
+
+#[tokio::test]
 async fn users_cannot_read_private_keys() -> anyhow::Result<()> {
     let lab = Lab::start(Settings::default()).await?;
     lab.stream("answer").await?;

@@ -152,7 +152,7 @@ fn text_of(refused: Refused) -> &'static str {
 }
 
 /// Finds the channel, sender and id of a stream message by its client number. `None`: there is no such message.
-pub(super) async fn stream_of(node: &dyn Node, client_msg_no: &str) -> Result<Option<pb::StreamRow>, NodeError> {
+pub(crate) async fn stream_of(node: &dyn Node, client_msg_no: &str) -> Result<Option<pb::StreamRow>, NodeError> {
     let query = pb::Query { of: Some(pb::query::Of::Row(pb::StreamRow::key(client_msg_no))) };
     let answer = node.lookup(vec![query]).await?.pop().unwrap_or_default();
     match answer.error {

@@ -59,13 +59,16 @@ async fn sweep(node: &dyn Node, before: &Activity, timeout: Duration) -> Result<
         let mut numbers: Vec<String> = page.members.into_iter().map(|member| member.uid).collect();
         let Some(last) = numbers.last().cloned() else { return Ok(activity) };
         let mut idle = Vec::new();
-        for (number, row, revision) in open(node, &numbers).await? {
+        for (number, row, events) in open(node, &numbers).await? {
+            let revision = events.revision;
             let since = before.get(&number).filter(|(known, _)| *known == revision).map_or_else(Instant::now, |(_, since)| *since);
-            // Without a timeout the list need not keep the stream.
-            if timeout < Duration::MAX {
-                activity.insert(number.clone(), (revision, since));
+            let is_idle = since.elapsed() >= timeout;
+            // A stream whose keys have all ended may be complete without a `main`. It is only watched for a while, in case `main` still begins.
+            if timeout == Duration::MAX || is_idle && events.are_over() {
+                continue;
             }
-            if since.elapsed() >= timeout {
+            activity.insert(number.clone(), (revision, since));
+            if is_idle {
                 idle.push((number, row, revision));
             }
         }
@@ -83,14 +86,14 @@ async fn sweep(node: &dyn Node, before: &Activity, timeout: Duration) -> Result<
     }
 }
 
-/// Returns the client number, row and revision of those streams that have not ended.
-async fn open(node: &dyn Node, numbers: &[String]) -> Result<Vec<(String, pb::StreamRow, u64)>, NodeError> {
+/// Returns the client number, row and state of those streams that have not ended.
+async fn open(node: &dyn Node, numbers: &[String]) -> Result<Vec<(String, pb::StreamRow, pb::Events)>, NodeError> {
     let queries = numbers.iter().map(|number| pb::Query { of: Some(pb::query::Of::Row(pb::StreamRow::key(number))) }).collect();
     let row = |(number, answer): (&String, pb::Answer)| Some((number.clone(), pb::StreamRow::decode(&*answer.value?).ok()?));
     let rows: Vec<_> = numbers.iter().zip(answers(node, queries).await?).filter_map(row).filter(|(_, row)| !row.deleted).collect();
     let of = rows.iter().map(|(number, row)| pb::EventsOf { channel: row.channel.clone(), client_msg_no: number.clone() }).collect();
     let all = rows.into_iter().zip(node.events(pb::EventsRequest { of, values_max: Some(0), public: false }).await?);
-    Ok(all.filter(|(_, events)| !events.is_finished()).map(|((number, row), events)| (number, row, events.revision)).collect())
+    Ok(all.filter(|(_, events)| !events.has_ended()).map(|((number, row), events)| (number, row, events)).collect())
 }
 
 /// Sends the `stream.error` that the backend did not send. After a failure the next sweep sends it again.

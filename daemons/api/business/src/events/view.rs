@@ -129,10 +129,10 @@ async fn current(node: &dyn Node, request: pb::EventsRequest) -> Result<Vec<pb::
     Ok(all)
 }
 
-/// Whether a stream message is still open, see [`pb::Events::is_finished`].
-pub async fn is_open(node: &dyn Node, channel: &ChannelKey, client_msg_no: &str) -> Result<bool, NodeError> {
+/// Reads the current state of one stream, without its values.
+pub async fn status(node: &dyn Node, channel: &ChannelKey, client_msg_no: &str) -> Result<pb::Events, NodeError> {
     let request = pb::EventsRequest { of: vec![name(channel, client_msg_no)], values_max: Some(0), public: false };
-    Ok(!current(node, request).await?.iter().all(pb::Events::is_finished))
+    Ok(current(node, request).await?.pop().unwrap_or_default())
 }
 
 /// Stream fields of a message. `None`: it has no events.

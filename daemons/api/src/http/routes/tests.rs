@@ -158,6 +158,8 @@ impl Node for Fake {
         Ok(changes::edited(&request))
     }
 
+    fn announce_deletion(&self, _: &pb::ChannelRef) {}
+
     async fn delete_messages(&self, request: pb::FindRequest) -> Result<u64, NodeError> {
         self.check()?;
         Ok((request.seqs.len() + request.message_ids.len() + request.client_msg_nos.len()) as u64)

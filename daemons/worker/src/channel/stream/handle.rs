@@ -166,7 +166,7 @@ impl Streams {
     /// Makes the open streams of a channel read their stored state again, because their messages may have been deleted.
     pub fn messages_deleted(&mut self, x: &MessagesDeleted<'_>) {
         for (index, session) in &mut self.sessions {
-            if *session.channel.id == *x.channel_id && session.channel.kind == x.channel_type && !session.is_over() {
+            if *session.channel.id == *x.channel_id && session.channel.kind == x.channel_type && !session.is_final() {
                 session.stale = true;
                 if !std::mem::replace(&mut session.touched, true) {
                     self.touched.push(index);

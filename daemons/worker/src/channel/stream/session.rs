@@ -153,6 +153,11 @@ impl Session {
         self.state.is_over()
     }
 
+    /// See [`pb::Events::is_final`].
+    pub(super) fn is_final(&self) -> bool {
+        self.state.is_final()
+    }
+
     /// Size of the state. Unit: bytes.
     pub(super) fn bytes(&self) -> usize {
         self.state.bytes()

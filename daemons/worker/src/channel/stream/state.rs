@@ -108,6 +108,11 @@ impl State {
         !self.keys.is_empty() && self.keys.iter().all(|key| key.row.status().is_over())
     }
 
+    /// See [`Events::is_final`].
+    pub(super) fn is_final(&self) -> bool {
+        self.keys.iter().any(|key| key.row.is_final())
+    }
+
     /// Size of the state. Unit: bytes.
     pub(super) fn bytes(&self) -> usize {
         self.keys.iter().map(Key::bytes).sum()

@@ -21,7 +21,7 @@ type LastPull = Arc<tokio::sync::Mutex<Option<Instant>>>;
 /// Requests for channel data on behalf of readers. They have their own limit, so that they cannot delay messages.
 pub struct ReaderPulls {
     rows: Rows,
-    permits: Semaphore,
+    permits: Arc<Semaphore>,
     channels: Mutex<HashMap<ChannelKey, LastPull>>,
 }
 
@@ -33,12 +33,12 @@ impl std::fmt::Debug for ReaderPulls {
 
 impl ReaderPulls {
     pub(super) fn new(rows: Rows) -> Arc<Self> {
-        Arc::new(Self { rows, permits: Semaphore::new(READER_PULLS_MAX), channels: Mutex::default() })
+        Arc::new(Self { rows, permits: Arc::new(Semaphore::new(READER_PULLS_MAX)), channels: Mutex::default() })
     }
 
     /// Updates the stored data of those channels for which the backend was not asked within `age_max`. If it does not answer in time, the stored data
     /// stays valid.
-    pub async fn refresh(&self, channels: impl Iterator<Item = ChannelKey>, age_max: Duration) {
+    pub async fn refresh(self: &Arc<Self>, channels: impl Iterator<Item = ChannelKey>, age_max: Duration) {
         let has_rows = |channel: &ChannelKey| !matches!(channel.kind, ChannelType::PERSON | ChannelType::AGENT | ChannelType::TEMP);
         let all = join_all(channels.filter(has_rows).map(|channel| self.refresh_one(channel, age_max)));
         if timeout(PULL_DEADLINE, all).await.is_err() {
@@ -46,19 +46,23 @@ impl ReaderPulls {
         }
     }
 
-    async fn refresh_one(&self, channel: ChannelKey, age_max: Duration) {
-        let last = self.last_pull(&channel);
-        let mut last = last.lock().await;
+    async fn refresh_one(self: &Arc<Self>, channel: ChannelKey, age_max: Duration) {
+        let mut last = self.last_pull(&channel).lock_owned().await;
         if last.is_some_and(|at| at.elapsed() < age_max) {
             return;
         }
         // The semaphore is never closed.
-        let _permit = self.permits.acquire().await;
+        let (permit, pulls) = (Arc::clone(&self.permits).acquire_owned().await, Arc::clone(self));
         // A request that fails or times out counts too, so that a backend that is down does not delay every read.
         *last = Some(Instant::now());
-        if let Err(failure) = self.rows.refresh(Target::of_channel(&channel.id, channel.kind.0)).await {
-            complain(&failure, &channel.id, channel.kind.0);
-        }
+        // In its own task, because a reader who disconnects must not cancel the request.
+        let request = tokio::spawn(async move {
+            let _held = (permit, last);
+            if let Err(failure) = pulls.rows.refresh(Target::of_channel(&channel.id, channel.kind.0)).await {
+                complain(&failure, &channel.id, channel.kind.0);
+            }
+        });
+        drop(request.await);
     }
 
     fn last_pull(&self, channel: &ChannelKey) -> LastPull {

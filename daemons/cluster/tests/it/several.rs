@@ -255,7 +255,9 @@ async fn another_node_serves_when_the_one_that_did_is_gone_or_is_to_rest() {
 
     let others = |reply: &pb::NodesReply| reply.nodes.len() == 2 && reply.votes == [reply.home];
     let gone = nodes(successor).await.node;
-    service.remove(pb::RemoveRequest { node: gone }).await.unwrap();
+    // The leader of the node group may still be moving, so the answer can be "try again".
+    let must_retry = |status: tonic::Status| status.code() == tonic::Code::Unavailable;
+    until("a final answer", async || !service.remove(pb::RemoveRequest { node: gone }).await.is_err_and(must_retry)).await;
     until("it knows that it was taken out", async || nodes(successor).await.left).await;
     let stays = if gone == 1002 { &third } else { &second };
     until("the others do without it", async || others(&nodes(stays).await)).await;

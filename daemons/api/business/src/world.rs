@@ -176,8 +176,9 @@ impl State {
                 let had_commands = row.kinds & pb::Kinds::Commands as i32 != 0;
                 row.kinds |= change.kinds;
                 row.read = row.read.max(change.read());
-                row.deleted = if how == pb::How::Join { 0 } else { row.deleted.max(change.deleted()) };
-                if how != pb::How::Join || !had_commands {
+                let enters = matches!(how, pb::How::Join | pb::How::Enter);
+                row.deleted = if enters { 0 } else { row.deleted.max(change.deleted()) };
+                if !(enters || how == pb::How::Stay) || !had_commands {
                     row.commands = row.commands.max(change.commands());
                 }
                 row.updated_at_ms = now;

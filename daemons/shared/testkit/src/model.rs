@@ -85,18 +85,21 @@ impl Model {
         self.logs.entry(log.clone()).or_default().push(Message { from: from.to_owned(), time: self.clock, deleted: false });
     }
 
-    /// Adds a member, or adds it again. Older messages count as read. A new member's deleted conversation is shown again.
-    pub fn join(&mut self, uid: &str, channel: &ChannelKey) {
+    /// Adds a member, or adds it again. Older messages count as read. A new member's deleted conversation is shown again. Returns whether the
+    /// member is new.
+    pub fn join(&mut self, uid: &str, channel: &ChannelKey) -> bool {
         let (last, command) = (self.last(channel), self.last(&Self::command_log(channel)));
         let position = self.positions.entry((uid.to_owned(), channel.clone())).or_default();
         position.chat = true;
         position.read = position.read.max(last);
-        if !std::mem::replace(&mut position.member, true) {
+        let is_new = !std::mem::replace(&mut position.member, true);
+        if is_new {
             position.deleted = 0;
         }
         if !position.command {
             (position.command, position.commands) = (true, command);
         }
+        is_new
     }
 
     /// Removes a member.

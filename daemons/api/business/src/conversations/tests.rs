@@ -84,10 +84,10 @@ impl Side {
             Step::Join(user, channel) => {
                 let (uid, channel) = (USERS[user], &channels[channel]);
                 let commands = Some(self.world.last(&Model::command_log(channel)));
-                let (read, how) = (Some(self.world.last(channel)), pb::How::Join.into());
+                let how = if self.model.join(uid, channel) { pb::How::Enter } else { pb::How::Stay };
+                let (read, how) = (Some(self.world.last(channel)), how.into());
                 let change = pb::ConversationChange { kinds: pb::Kinds::Both.into(), read, commands, how, ..Default::default() };
                 self.world.change(uid, channel, change);
-                self.model.join(uid, channel);
             }
             Step::Leave(user, channel) => {
                 self.world.change(

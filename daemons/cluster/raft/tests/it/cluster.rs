@@ -100,7 +100,7 @@ fn three_nodes_elect_replicate_and_survive_the_loss_of_the_leader() {
         }
 
         // The old leader comes back and catches up.
-        cluster.nodes[leader].groups.close(ID).await;
+        cluster.nodes[leader].close_group(ID).await;
         let node = &cluster.nodes[leader];
         node.groups.open(ID, Rows::boxed(&node.data, ID)).await.unwrap();
         cluster.network.attach(node.groups.node(), node.groups.clone());
@@ -173,7 +173,7 @@ fn voters_keep_a_promise_that_they_have_forgotten() {
         let restarted = Instant::now();
         for index in &others {
             let node = &cluster.nodes[*index];
-            node.groups.close(ID).await;
+            node.close_group(ID).await;
             cluster.groups[*index] = node.groups.open(ID, Rows::boxed(&node.data, ID)).await.unwrap();
         }
         propose_somewhere(&cluster, &others, b"two").await;
@@ -195,7 +195,7 @@ fn a_leader_that_restarts_leads_again_at_once() {
         cluster.groups.iter().for_each(|group| group.stand_alone(false));
         cluster.groups[leader].shutdown().await;
         let node = &cluster.nodes[leader];
-        node.groups.close(ID).await;
+        node.close_group(ID).await;
         let restarted = Instant::now();
         let group = node.groups.open(ID, Rows::boxed(&node.data, ID)).await.unwrap();
         group.stand().await.unwrap();

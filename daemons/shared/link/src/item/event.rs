@@ -145,7 +145,7 @@ pub struct EditNotice<'a> {
 
 body!(EditNotice<'a>: updated_at_ms, message_id, message_seq, version, channel_type, channel_id, ..receivers);
 
-/// Messages of a channel were deleted, so the state of its streams must be read again.
+/// Messages of a channel were deleted, or an edit has closed a stream, so the state of its streams must be read again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MessagesDeleted<'a> {
     /// Channel type.

@@ -37,14 +37,12 @@ fn blame(timing: &pb::Timing) -> String {
 }
 
 fn chain(timing: &pb::Timing) -> String {
-    let mut rows: Vec<&pb::TimingRow> = timing.rows.iter().filter(|r| r.critical).collect();
-    rows.sort_by_key(|r| std::cmp::Reverse(r.ready_at_us));
-    let line = |(depth, r): (usize, &&pb::TimingRow)| {
+    let line = |(depth, (from_us, r)): (usize, (u64, &pb::TimingRow))| {
         let indent = if depth == 0 { String::new() } else { format!("{}└─", "  ".repeat(depth - 1)) };
-        format!("{indent}{} @{} ms +{} ms", r.name, ms(r.ready_at_us), ms(r.own_us))
+        format!("{indent}{} @{} ms +{} ms", r.name, ms(r.ready_at_us), ms(r.ready_at_us - from_us))
     };
-    let lines: Vec<String> = rows.iter().enumerate().map(line).collect();
-    format!("ready @{} ms; @ is when a component was ready, + its own time\n{}", ms(timing.total_us), lines.join("\n"))
+    let lines: Vec<String> = report::critical_path(timing).into_iter().rev().enumerate().map(line).collect();
+    format!("ready @{} ms; @ is when a component was ready, + what it added to the total\n{}", ms(timing.total_us), lines.join("\n"))
 }
 
 /// Draws a bar for each instance: `-` is waiting, `=` is working.
@@ -95,7 +93,7 @@ mod tests {
     #[test]
     fn views_of_a_start() {
         assert!(blame(&timing()).starts_with("     301.0 ms  cluster@0"), "{}", blame(&timing()));
-        assert!(chain(&timing()).contains("api@0 @400.0 ms +199.0 ms\n└─cluster@0 @301.0 ms"), "{}", chain(&timing()));
+        assert!(chain(&timing()).contains("api@0 @400.0 ms +99.0 ms\n└─cluster@0 @301.0 ms"), "{}", chain(&timing()));
         let narrow = plot(&timing(), Some(60));
         assert!(narrow.lines().take(2).all(|l| l.chars().count() <= 60), "{narrow}");
         let plot = plot(&timing(), None);

@@ -38,10 +38,25 @@ pub fn ms(us: u64) -> String {
 /// Table with the times of a start. Unit of all columns: ms.
 pub fn timing_table(timing: &pb::Timing) -> String {
     let text = timing_text(timing, width());
-    let gain = if timing.sum_us > timing.total_us { percent(timing.sum_us - timing.total_us, timing.sum_us) } else { "0.0%".into() };
-    let (total, sum) = (ms(timing.total_us), ms(timing.sum_us));
     let overhead = timing.overhead_us.map_or(String::new(), |us| format!(" · supervisor overhead {} ms", ms(us)));
-    format!("{text}\ntotal ready {total} ms · sum of own times {sum} ms · parallel gain {gain}{overhead}")
+    format!("{text}\ntotal ready {} ms{overhead} · SHARE is the part of the total on the critical path", ms(timing.total_us))
+}
+
+/// Instances on the critical path in the order of their readiness, each with the time at which the one before it was ready. From that
+/// time until its own readiness, the start was waiting for this instance. Unit: µs.
+pub(crate) fn critical_path(timing: &pb::Timing) -> Vec<(u64, &pb::TimingRow)> {
+    let mut rows: Vec<&pb::TimingRow> = timing.rows.iter().filter(|r| r.critical).collect();
+    rows.sort_by_key(|r| r.ready_at_us);
+    let mut previous_us = 0;
+    rows.into_iter().map(|r| (std::mem::replace(&mut previous_us, r.ready_at_us), r)).collect()
+}
+
+/// Share of an instance in the total. Both ends of its interval are rounded, not the length, so the shares add up to exactly 100 %.
+fn share(timing: &pb::Timing, name: &str) -> String {
+    let permille = |us: u64| (us.saturating_mul(1000) + timing.total_us / 2) / timing.total_us.max(1);
+    let on_path = critical_path(timing).into_iter().find(|(_, r)| r.name == name);
+    let tenths = on_path.map_or(0, |(from_us, r)| permille(r.ready_at_us) - permille(from_us));
+    format!("{}.{}%", tenths / 10, tenths % 10)
 }
 
 const TIMING: [&str; 9] = ["COMPONENT", "WAIT", "FORK+EXEC", "INIT", "HANDSHAKE", "READY AT", "OWN", "SHARE", "CRITICAL"];
@@ -52,7 +67,7 @@ fn timing_text(timing: &pb::Timing, width: Option<usize>) -> String {
     let row = |r: &pb::TimingRow| {
         let critical = if r.critical { "*" } else { "" };
         let times = [r.wait_us, r.exec_us, r.init_us, r.handshake_us, r.ready_at_us, r.own_us].map(ms);
-        let cells = std::iter::once(r.name.clone()).chain(times).chain([percent(r.own_us, timing.total_us), critical.to_owned()]);
+        let cells = std::iter::once(r.name.clone()).chain(times).chain([share(timing, &r.name), critical.to_owned()]);
         TIMING.into_iter().zip(cells).collect()
     };
     let rows: Vec<Row> = timing.rows.iter().map(row).collect();
@@ -84,11 +99,6 @@ pub(crate) fn narrow(
             _ => return (lines, shown),
         }
     }
-}
-
-fn percent(part: u64, whole: u64) -> String {
-    let tenths = part.saturating_mul(1000) / whole.max(1);
-    format!("{}.{}%", tenths / 10, tenths % 10)
 }
 
 /// How each process ended, and what happened to the work under way.
@@ -157,19 +167,23 @@ mod tests {
     }
 
     #[test]
-    fn timing_table_has_totals_and_the_critical_mark() {
-        let row =
-            |name: &str, own_us, critical| pb::TimingRow { name: name.into(), own_us, ready_at_us: own_us, critical, ..Default::default() };
-        let timing = pb::Timing {
-            rows: vec![row("cluster@0", 300_000, true), row("api@0", 100_000, false)],
-            total_us: 300_000,
-            sum_us: 400_000,
-            overhead_us: Some(4_100),
+    fn shares_divide_the_total_along_the_critical_path() {
+        let row = |name: &str, ready_at_us, critical| {
+            // All processes initialise at the same time, so their own times overlap.
+            pb::TimingRow { name: name.into(), own_us: 90_000, ready_at_us, critical, ..Default::default() }
         };
-        let text = timing_table(&timing);
-        assert!(text.contains("total ready 300.0 ms · sum of own times 400.0 ms · parallel gain 25.0%"), "{text}");
-        let cluster = text.lines().find(|l| l.starts_with("cluster@0")).unwrap();
-        assert!(cluster.ends_with('*') && cluster.contains("100.0%"), "{text}");
+        let rows = vec![
+            row("cluster@0", 100_000, true),
+            row("api@0", 200_000, true),
+            row("worker.user@0", 250_000, false),
+            row("worker.push@0", 300_000, true),
+            row("plugin-host@0", 400_000, false),
+        ];
+        let text = timing_table(&pb::Timing { rows, total_us: 300_000, sum_us: 450_000, overhead_us: Some(4_100) });
+        let shares: Vec<&str> = text.split_whitespace().filter(|word| word.ends_with('%')).collect();
+        assert_eq!(shares, ["33.3%", "33.4%", "0.0%", "33.3%", "0.0%"], "{text}");
+        assert!(text.contains("\ntotal ready 300.0 ms · supervisor overhead 4.1 ms"), "{text}");
+        assert_eq!(text.lines().filter(|l| l.ends_with('*')).count(), 3, "{text}");
         assert!(text.lines().all(|l| l == l.trim_end()), "{text:?}");
     }
 

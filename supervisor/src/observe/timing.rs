@@ -70,7 +70,7 @@ impl Timing {
         Self { rows, total, overhead: Some(overhead) }
     }
 
-    /// Sum of the times in which instances were working: the duration of a start without any overlap.
+    /// Sum of the instances' own times. It does not predict a sequential start, because parallel processes slow each other down.
     pub fn sum(&self) -> Duration {
         self.rows.iter().map(Row::own).sum()
     }
@@ -125,28 +125,35 @@ fn row(name: InstanceName, began: Time, t: &Times) -> Option<Row> {
     })
 }
 
-/// Required daemon for which `name` had to wait longest. `None` if it did not wait for any.
+/// Instance whose readiness `name` was waiting for. `None`: it waited for none.
 fn decided_by(spec: &Spec, rows: &[Row], times: &[(InstanceName, Times)], name: InstanceName) -> Option<InstanceName> {
-    let (_, t) = times.iter().find(|(n, _)| *n == name)?;
-    if t.activate? <= t.up? {
-        return None;
-    }
-    let edges: Vec<_> = spec.requires(name.daemon).collect();
-    rows.iter().filter(|r| edges.contains(&r.name.daemon)).max_by_key(|r| r.ready_at).map(|r| r.name)
+    let (t, own) = (times_of(times, name)?, rows.iter().find(|r| r.name == name)?);
+    let earlier = rows.iter().filter(|r| !r.critical && r.ready_at <= own.ready_at);
+    let last = if t.activate? > t.up? {
+        earlier.filter(|r| spec.requires(name.daemon).any(|daemon| daemon == r.name.daemon)).max_by_key(|r| r.ready_at)
+    } else {
+        // With a limit on parallel starts, an instance is spawned when another one has become ready.
+        let before_spawn = |r: &&Row| times_of(times, r.name).and_then(|other| other.ready).is_some_and(|ready| ready <= t.spawn);
+        earlier.filter(|r| spec.parallel.is_some() && before_spawn(r)).max_by_key(|r| r.ready_at)
+    };
+    last.map(|r| r.name)
 }
 
-/// Time in which `name` waited for the supervisor: from the readiness of `decider` to its own activation. For the first instance of the
-/// chain, from the beginning of the start until its program ran.
+/// Time in which `name` waited for the supervisor to run its program or to activate it. It counts from the readiness of `decider`, and for
+/// the first instance of the chain from the beginning of the start.
 fn waited_for_us(began: Time, times: &[(InstanceName, Times)], name: InstanceName, decider: Option<InstanceName>) -> Duration {
-    let of = |name: InstanceName| times.iter().find(|(n, _)| *n == name).map(|(_, t)| t);
-    let Some(t) = of(name) else { return Duration::ZERO };
-    match decider {
-        Some(decider) => {
-            let known = of(decider).and_then(|d| d.ready);
-            t.activate.zip(known).map_or(Duration::ZERO, |(did, knew)| did.saturating_sub(knew))
-        }
-        None => t.spawn.saturating_sub(began) + t.exec,
+    let Some(t) = times_of(times, name) else { return Duration::ZERO };
+    let since = decider.and_then(|decider| times_of(times, decider)?.ready).unwrap_or(began);
+    match t.activate {
+        Some(activate) if decider.is_some() && t.up < Some(activate) => activate.saturating_sub(since),
+        // The time before a retry was spent on the daemon's crashes and backoff.
+        _ if t.retry => t.exec,
+        _ => (t.spawn + t.exec).saturating_sub(since),
     }
+}
+
+fn times_of(times: &[(InstanceName, Times)], name: InstanceName) -> Option<&Times> {
+    times.iter().find(|(n, _)| *n == name).map(|(_, t)| t)
 }
 
 #[cfg(test)]
@@ -159,7 +166,7 @@ mod tests {
     }
 
     fn times(spawn: u64, up: u64, activate: u64, ready: u64) -> Times {
-        Times { spawn: ms(spawn), exec: ms(1), up: Some(ms(up)), activate: Some(ms(activate)), ready: Some(ms(ready)) }
+        Times { spawn: ms(spawn), exec: ms(1), up: Some(ms(up)), activate: Some(ms(activate)), ready: Some(ms(ready)), retry: false }
     }
 
     #[test]
@@ -189,6 +196,26 @@ mod tests {
         assert_eq!(timing.overhead, Some(ms(2 + 1 + 3)), "the first fork, its exec, and the pause between ready and activated");
         assert!(timing.rows.iter().all(|r| r.critical));
         assert_eq!(timing.sum(), ms(398 + 20 + 47));
+    }
+
+    #[test]
+    fn the_chain_of_a_sequential_start_has_every_daemon() {
+        let spec = Spec { parallel: std::num::NonZeroU16::new(1), ..Spec::standard(ms(60_000)) };
+        let at = |daemon| InstanceName { daemon, slot: 0 };
+        let input = [
+            (at(Daemon::Cluster), times(0, 90, 1, 100)),
+            (at(Daemon::Gateway), times(102, 190, 103, 200)),
+            (at(Daemon::Api), times(203, 290, 204, 300)),
+        ];
+        let timing = Timing::build(&spec, ms(0), &input);
+        assert!(timing.rows.iter().all(|r| r.critical), "{timing:?}");
+        assert_eq!(timing.overhead, Some(ms(1 + 3 + 4)));
+    }
+
+    #[test]
+    fn the_backoff_before_a_retry_is_not_overhead_of_the_supervisor() {
+        let cluster = (InstanceName { daemon: Daemon::Cluster, slot: 0 }, Times { retry: true, ..times(700, 790, 701, 800) });
+        assert_eq!(Timing::build(&Spec::standard(ms(60_000)), ms(0), &[cluster]).overhead, Some(ms(1)));
     }
 
     #[test]

@@ -20,7 +20,9 @@ impl Table {
                 instance.rest = Rest::Idle;
                 instance.last_incarnation = incarnation;
                 let bound = self.spec.daemons.get(&name.daemon).is_some_and(|s| s.policy.orphans == Orphans::Kill);
-                instance.run = Some(Run { bound, reads: Some(reads), ..Run::new(pid, incarnation, began, exec) });
+                let mut run = Run { bound, reads: Some(reads), ..Run::new(pid, incarnation, began, exec) };
+                run.times.retry = instance.start_crashes > 0;
+                instance.run = Some(run);
             }
             Fact::SpawnFailed(cause) => {
                 instance.rest = Rest::Idle;

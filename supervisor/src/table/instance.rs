@@ -65,6 +65,9 @@ pub struct Times {
     pub activate: Option<Time>,
     /// When it first reported SERVING.
     pub ready: Option<Time>,
+    /// Whether an earlier process of the same start had crashed.
+    #[serde(default)]
+    pub retry: bool,
 }
 
 /// The live process of a slot.

@@ -45,6 +45,8 @@ async fn prints_the_timing_table() {
     for row in &timing.rows {
         assert_eq!(row.wait_us + row.own_us, row.ready_at_us, "{row:?}");
     }
+    let permille = |word: &str| word.strip_suffix('%')?.replace('.', "").parse::<u32>().ok();
+    assert_eq!(table.split_whitespace().filter_map(permille).sum::<u32>(), 1000, "{table}");
     node.said("total ready").await;
 }
 

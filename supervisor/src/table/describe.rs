@@ -174,6 +174,15 @@ impl Table {
 
     /// State of an instance, without its reason. Cheap.
     pub(super) fn state(&self, now: Time, instance: &Instance) -> State {
+        match self.process_state(now, instance) {
+            // A daemon that is being stopped is not expected to take work.
+            State::Degraded if !self.wanted(instance.name) || self.ops.quiesce() => State::Draining,
+            state => state,
+        }
+    }
+
+    /// State of an instance, regardless of a stop that has not signalled it yet.
+    fn process_state(&self, now: Time, instance: &Instance) -> State {
         let Some(run) = &instance.run else {
             return match &instance.rest {
                 Rest::Spawning => State::Spawning,
@@ -210,6 +219,10 @@ impl Table {
 
     /// Whether a running daemon lacks a requirement. It keeps running and is shown as degraded (`docs/faults.md`, rows 75 and 76).
     fn lacks(&self, name: InstanceName, run: &Run) -> bool {
+        if !self.wanted(name) {
+            // A stop makes the requirements unwanted too, but they keep serving until this daemon has ended.
+            return self.spec.requires(name.daemon).any(|daemon| !self.of(daemon).any(Instance::ready));
+        }
         run.times.ready.is_some() && !self.requires_ready(name.daemon)
     }
 
@@ -273,6 +286,7 @@ impl Table {
                 format!("{} of {failures} liveness checks missed", run.misses)
             }
             State::Ready => String::new(),
+            State::Draining => "stopping; no signal was sent yet".into(),
             State::Degraded => self.why_degraded(now, name, run.serving),
             State::Starting if !run.waits.is_empty() => run.waits.clone(),
             State::Starting if run.progress.recent(now) => {
@@ -333,7 +347,7 @@ impl Table {
         let shown = |i: &&Instance| i.generation > 0 && (i.run.is_some() || self.wanted(i.name));
         let rows = self.instances.values().filter(shown).flat_map(|i| {
             // Publish an instance as Ready if it is degraded only because a required daemon is missing. That daemon has its own row.
-            let state = match self.state(now, i) {
+            let state = match self.process_state(now, i) {
                 State::Degraded if i.ready() => State::Ready,
                 state => state,
             };

@@ -57,6 +57,8 @@ struct World {
     escalated: Vec<InstanceName>,
     /// Result of the exchange of a program.
     exchanged: Option<Exchanged>,
+    /// Events about changes of state.
+    moves: Vec<pb::Event>,
 }
 
 mod shares;
@@ -95,6 +97,7 @@ impl World {
             looping: Vec::new(),
             escalated: Vec::new(),
             exchanged: None,
+            moves: Vec::new(),
         }
     }
 
@@ -228,12 +231,8 @@ impl World {
                     self.fact(name, Fact::Exchanged(outcome));
                 }
             }
-            Action::Probe(..)
-            | Action::OpText { .. }
-            | Action::Note { .. }
-            | Action::Crashed(..)
-            | Action::Measured(..)
-            | Action::Moved(_) => {}
+            Action::Moved(event) => self.moves.push(*event),
+            Action::Probe(..) | Action::OpText { .. } | Action::Note { .. } | Action::Crashed(..) | Action::Measured(..) => {}
         }
     }
 
@@ -268,6 +267,25 @@ fn rollback_goes_in_reverse_and_leaves_nothing() {
     assert!(world.last().message.contains("worker.push@0 failed: cannot execute"), "{}", world.last().message);
     assert_eq!(world.stopped.last(), Some(&at(Daemon::Cluster)));
     assert!(world.live.is_empty() && world.admitted.is_empty());
+}
+
+#[test]
+fn a_clean_stop_reports_no_daemon_as_degraded() {
+    let cascade = Flags { cascade: true, ..Default::default() };
+    for (kind, names, flags) in
+        [(Kind::Stop, &[][..], Flags::default()), (Kind::Restart, &[], Flags::default()), (Kind::Stop, &["api"], cascade)]
+    {
+        let mut world = World::new();
+        world.start();
+        world.deaf.push(at(Daemon::PluginHost));
+        world.begin(kind, names, flags).unwrap();
+        assert_eq!(world.state(at(Daemon::Api)), State::Ready, "it serves until its turn");
+        world.fact(at(CHANNEL), Fact::Serving(false));
+        assert_eq!(world.state(at(CHANNEL)), State::Draining);
+        world.die(Daemon::PluginHost, Exit::Code(0));
+        assert_eq!(world.last().code(), 0);
+        assert_eq!(world.moves.iter().find(|event| event.to == "degraded"), None, "{kind:?} {names:?}");
+    }
 }
 
 #[test]

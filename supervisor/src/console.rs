@@ -103,11 +103,6 @@ impl Console {
         self.line(&format!("{mark} {name} {text}"));
     }
 
-    /// Prints a message about an operation.
-    pub fn op(&mut self, instance: Option<InstanceName>, text: &str) {
-        self.line(&instance.map_or_else(|| text.to_owned(), |name| format!("{name}: {text}")));
-    }
-
     /// Prints the end of an operation.
     pub fn end(&mut self, end: &pb::OpEnd, addresses: &[String]) {
         let text = report::end_text(end);

@@ -22,6 +22,8 @@ pub const RESTART_BUCKET: usize = 10;
 pub const RESTART_WINDOW: Duration = Duration::from_secs(10);
 /// After this many crashes before Ready, a start operation is rolled back.
 pub const START_ATTEMPTS: u32 = 3;
+/// After the first failure, a start waits at most this long for daemons that are still starting, so that it can report their failures too.
+pub const FAILURE_GRACE: Duration = Duration::from_secs(3);
 /// When the required daemons are ready, a start waits this long for optional daemons before it reports its result.
 pub const OPTIONAL_GRACE: Duration = Duration::from_secs(2);
 /// Time to write a core file between SIGABRT and SIGKILL.

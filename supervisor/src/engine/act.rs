@@ -1,6 +1,6 @@
 //! Carries out the actions that the table returns: starts and signals processes, calls daemons, and reports progress.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use wk_proto::supervisor::v1 as pb;
 use wk_types::{Exit, InstanceName};
@@ -72,11 +72,22 @@ impl Engine {
     }
 
     fn op_text(&mut self, op: u64, instance: Option<InstanceName>, text: String) {
-        if instance.is_none() || text.starts_with("start failed") {
-            self.console.op(instance, &text);
+        if instance.is_none() {
+            self.console.line(&text);
         }
         let event = pb::OpEvent { op, instance: instance.map_or_else(String::new, |n| n.to_string()), text, ..Default::default() };
         self.operations.tell(op, event);
+    }
+
+    /// Last log lines of one failed instance of each daemon. If there are several daemons, each line begins with its instance.
+    fn log_tails(&self, failed: &[InstanceName]) -> Vec<String> {
+        let mut daemons = BTreeSet::new();
+        let shown: Vec<InstanceName> = failed.iter().filter(|name| daemons.insert(name.daemon)).copied().collect();
+        let tail = |name: &InstanceName| {
+            let prefix = if failed.len() > 1 { format!("{name}: ") } else { String::new() };
+            logs::tail(&self.config.log_path(*name), self.children.log_from(*name)).into_iter().map(move |line| format!("{prefix}{line}"))
+        };
+        shown.iter().flat_map(tail).collect()
     }
 
     fn op_end(&mut self, op: u64, end: End) {
@@ -93,7 +104,7 @@ impl Engine {
         if let Some(timing) = end.timing.as_ref().filter(|_| request.as_ref().is_some_and(crate::table::Request::full)) {
             self.starts.add(timing.clone());
         }
-        let log_tail = end.failed.map_or_else(Vec::new, |name| logs::tail(&self.config.log_path(name), self.children.log_from(name)));
+        let log_tail = self.log_tails(&end.failed);
         let partial = request.as_ref().is_some_and(|r| !r.full());
         let exit = end.exit;
         let end = pb::OpEnd { partial, ..end_to_proto(end, log_tail) };

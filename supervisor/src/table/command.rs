@@ -122,7 +122,12 @@ impl Table {
         if let Some(waiting) = self.ops.waiting().iter().find(|w| same(&w.request)) {
             return Some(waiting.id);
         }
-        let found = self.ops.running().iter().find(|o| same(&o.request) && !matches!(o.phase, Phase::Rollback)).map(|o| (o.id, o.kind()));
+        let found = self
+            .ops
+            .running()
+            .iter()
+            .find(|o| same(&o.request) && !matches!(o.phase, Phase::Failing { .. } | Phase::Rollback))
+            .map(|o| (o.id, o.kind()));
         if let Some((id, Kind::Stop)) = found {
             self.hurry(now, id, &request.asked);
         }
@@ -131,6 +136,11 @@ impl Table {
 
     /// Ends all running and waiting operations, because a stop of the whole node replaces them.
     fn clear_the_way(&mut self) {
+        for op in self.ops.running().to_vec() {
+            if let Phase::Failing { rollback, .. } = op.phase {
+                self.report_failures(&op, rollback);
+            }
+        }
         for op in self.ops.running().to_vec() {
             match op.phase {
                 Phase::Rollback => self.close_op(op.id, op.end.exit, op.end.message.clone()),
@@ -155,7 +165,7 @@ impl Table {
     }
 
     fn never_begun(&mut self, id: u64, exit: Exit, message: String) {
-        let end = End { exit, message, timing: None, stops: Vec::new(), report: None, failed: None };
+        let end = End { exit, message, timing: None, stops: Vec::new(), report: None, failed: Vec::new() };
         self.out.push(Action::OpEnd(id, Box::new(end)));
     }
 
@@ -216,10 +226,17 @@ impl Table {
             return Err(Refusal::new(Exit::Unknown, format!("operation {id} is not under way")));
         };
         match op.phase {
+            Phase::Start { .. } if op.request.asked.no_rollback => {
+                self.close_op(id, Exit::Cancelled, message);
+                Ok("what was started is left as it is".into())
+            }
             Phase::Start { .. } => {
-                self.fail_start(&op, None, Exit::Cancelled, &message);
-                let kept = op.request.asked.no_rollback;
-                Ok(if kept { "what was started is left as it is" } else { "what it started goes down again" }.into())
+                self.roll_back(&op, Exit::Cancelled, message);
+                Ok("what it started goes down again".into())
+            }
+            Phase::Failing { rollback, .. } => {
+                self.report_failures(&op, rollback);
+                Ok("it had failed already".into())
             }
             Phase::Roll(_) | Phase::Scale => {
                 self.close_op(id, Exit::Cancelled, format!("{message}; what was begun is finished, the rest is left as it is"));

@@ -3,6 +3,7 @@
 use wk_node::rules;
 use wk_types::{Daemon, InstanceName};
 
+use super::phase::Phase;
 use super::{Action, EndStep, Instance, Measure, Rest, Table};
 use crate::table::backoff::Time;
 
@@ -92,6 +93,9 @@ impl Table {
     /// Starts to drain an unwanted process.
     fn release(&mut self, now: Time, name: InstanceName) {
         if self.instances.get(&name).and_then(|i| i.run.as_ref()).is_some_and(|r| r.ending.is_some()) {
+            return;
+        }
+        if self.ops.of(name).any(|op| matches!(op.phase, Phase::Failing { .. })) {
             return;
         }
         let step = if self.ops.of(name).any(|o| o.request.asked.now) { EndStep::Kill } else { EndStep::Term };

@@ -189,6 +189,7 @@ impl Table {
         instance.rest = rest;
         let looping = instance.backoff.crash_loop().is_some() && before.is_none();
         self.note(name, true, text);
+        self.ops.of_mut(name).for_each(|op| op.add_failure(name, cause.to_string()));
         // One bad item can crash a whole pool. Report only the first crash loop of a daemon.
         let told = self.of(name.daemon).any(|i| i.name != name && i.backoff.crash_loop().is_some());
         if looping && !told {

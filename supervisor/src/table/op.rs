@@ -26,6 +26,8 @@ pub struct Op {
     pub(super) keeps: bool,
     /// Targets of a start that the operation no longer waits for.
     pub(super) late: BTreeSet<InstanceName>,
+    /// Targets of a start that have failed, each with its cause, in the order of their failures.
+    pub(super) failures: Vec<(InstanceName, String)>,
     pub(super) phase: Phase,
     pub(super) end: End,
 }
@@ -63,7 +65,7 @@ impl Op {
 
     /// Whether the whole node (or everything this operation started) is going down, so that no clients are admitted.
     pub(super) fn leaves(&self) -> bool {
-        let rollback = matches!(self.phase, Phase::Rollback) && !self.keeps;
+        let rollback = matches!(self.phase, Phase::Rollback | Phase::Failing { rollback: true, .. }) && !self.keeps;
         (rollback || matches!(self.phase, Phase::Quiesce { .. } | Phase::Drain { .. })) && self.full()
     }
 
@@ -74,7 +76,7 @@ impl Op {
     pub(super) fn deadline(&self) -> Option<Time> {
         match &self.phase {
             Phase::Start { required_at } => required_at.map(|at| at + OPTIONAL_GRACE),
-            Phase::Quiesce { until, .. } => Some(*until),
+            Phase::Quiesce { until, .. } | Phase::Failing { until, .. } => Some(*until),
             Phase::Roll(roll) => roll.deadline,
             _ => None,
         }
@@ -83,7 +85,7 @@ impl Op {
     pub(super) fn stopped(&mut self, outcome: Outcome, row: pb::StopRow) {
         let shown = match &self.phase {
             Phase::Rollback | Phase::Drain { .. } | Phase::Quiesce { .. } => true,
-            Phase::Start { .. } => false,
+            Phase::Start { .. } | Phase::Failing { .. } => false,
             Phase::Roll(_) | Phase::Scale => outcome != Outcome::Gone,
         };
         // Limit the list, because an instance in a crash loop during a long quiesce could fill the memory.
@@ -106,9 +108,9 @@ impl Table {
         let quiesce = matches!(phase, Phase::Quiesce { .. });
         // If no daemon admits clients, no work is in progress, so report zeros.
         let report = (!self.serving()).then(Report::default);
-        let end = End { exit: Exit::Done, message: String::new(), timing: None, stops: Vec::new(), report, failed: None };
+        let end = End { exit: Exit::Done, message: String::new(), timing: None, stops: Vec::new(), report, failed: Vec::new() };
         let keeps = kind == Kind::Start && self.admitted;
-        self.ops.add(Op { id, request, began: now, targets, ran, keeps, late: BTreeSet::new(), phase, end });
+        self.ops.add(Op { id, request, began: now, targets, ran, keeps, late: BTreeSet::new(), failures: Vec::new(), phase, end });
         if quiesce {
             let deadline = if fast { FAST_DEADLINE } else { QUIESCE_DEADLINE };
             self.out.push(Action::Quiesce { op: id, deadline });
@@ -209,6 +211,13 @@ impl Table {
     fn progress_op(&mut self, now: Time, op: &Op) -> bool {
         match &op.phase {
             Phase::Start { required_at } => self.progress_start(now, op, *required_at),
+            Phase::Failing { until, rollback } => {
+                let over = *until <= now || !self.awaits_results(op);
+                if over {
+                    self.report_failures(op, *rollback);
+                }
+                over
+            }
             Phase::Rollback => {
                 let Some(stuck) = self.gone(op) else { return false };
                 let left = if stuck.is_empty() { String::new() } else { format!("; not killable: {}", stuck.join(", ")) };
@@ -271,7 +280,7 @@ impl Table {
         self.instances.get(&name).is_some_and(|i| matches!(i.rest, Rest::Exited))
     }
 
-    fn start_failure(&self, op: &Op, name: InstanceName) -> Option<String> {
+    pub(super) fn start_failure(&self, op: &Op, name: InstanceName) -> Option<String> {
         let late = || self.is_late(op, name).then(|| "it says it cannot take work".to_owned());
         self.failure(name).or_else(late)
     }
@@ -283,8 +292,9 @@ impl Table {
         let required = |n: &&InstanceName| self.spec.daemons.get(&n.daemon).is_some_and(|d| d.required);
         let failed: Vec<(InstanceName, String)> =
             op.targets.iter().filter(required).filter_map(|n| self.start_failure(op, *n).map(|f| (*n, f))).collect();
-        if let Some((name, text)) = failed.first().filter(|_| !op.request.asked.keep_going) {
-            return self.fail_start(op, Some(*name), Exit::RolledBack, &format!("{name} failed: {text}"));
+        if !failed.is_empty() && !op.request.asked.keep_going {
+            self.fail_start(now, op, failed, !op.request.asked.no_rollback);
+            return true;
         }
         let ready = |n: &InstanceName| self.instances.get(n).is_some_and(Instance::ready);
         let exited: Vec<InstanceName> = op.targets.iter().filter(|n| self.has_exited(**n)).copied().collect();
@@ -315,15 +325,14 @@ impl Table {
         self.timing = Some(timing.clone());
         if let Some(op) = self.ops.get_mut(op.id) {
             op.end.timing = Some(timing);
-            op.end.failed = failed.first().map(|(n, _)| *n);
         }
-        match failed.first() {
-            None if exited.is_empty() => self.close_op(op.id, Exit::Done, "ready".into()),
-            None => {
-                let names: Vec<String> = exited.iter().map(ToString::to_string).collect();
-                self.close_op(op.id, Exit::Done, format!("started; exited with 0 and not restarted by policy: {}", names.join(", ")));
-            }
-            Some((name, text)) => self.close_op(op.id, Exit::Incomplete, format!("{name} failed: {text}")),
+        if !failed.is_empty() {
+            self.fail_start(now, op, failed, false);
+        } else if exited.is_empty() {
+            self.close_op(op.id, Exit::Done, "ready".into());
+        } else {
+            let names: Vec<String> = exited.iter().map(ToString::to_string).collect();
+            self.close_op(op.id, Exit::Done, format!("started; exited with 0 and not restarted by policy: {}", names.join(", ")));
         }
         true
     }

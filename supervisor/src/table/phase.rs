@@ -9,10 +9,22 @@ use crate::table::backoff::Time;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Phase {
-    Start { required_at: Option<Time> },
+    Start {
+        required_at: Option<Time>,
+    },
+    /// The start has failed, and collects the failures of the daemons that are still starting.
+    Failing {
+        until: Time,
+        rollback: bool,
+    },
     Rollback,
-    Quiesce { until: Time, then_start: bool },
-    Drain { then_start: bool },
+    Quiesce {
+        until: Time,
+        then_start: bool,
+    },
+    Drain {
+        then_start: bool,
+    },
     Roll(Roll),
     Scale,
 }

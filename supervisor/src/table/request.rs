@@ -125,8 +125,8 @@ pub struct End {
     pub stops: Vec<pb::StopRow>,
     /// Work in flight at the last count. `None`: it was not counted.
     pub report: Option<Report>,
-    /// Instance that made a start fail.
-    pub failed: Option<InstanceName>,
+    /// Instances that made the operation fail.
+    pub failed: Vec<InstanceName>,
 }
 
 impl End {

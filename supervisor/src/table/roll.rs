@@ -151,7 +151,7 @@ impl Table {
 
     fn fail_roll(&mut self, op: &Op, roll: &Roll, name: InstanceName, text: &str) -> bool {
         if let Some(op) = self.ops.get_mut(op.id) {
-            op.end.failed = Some(name);
+            op.end.failed = vec![name];
         }
         let left: Vec<String> = roll.queue.iter().map(ToString::to_string).collect();
         let rest = if left.is_empty() {
@@ -171,7 +171,7 @@ impl Table {
         let added = op.targets.iter().filter(|n| self.wanted(**n));
         if let Some((name, text)) = added.clone().find_map(|n| self.failure(*n).map(|f| (*n, f))) {
             if let Some(op) = self.ops.get_mut(op.id) {
-                op.end.failed = Some(name);
+                op.end.failed = vec![name];
             }
             self.close_op(op.id, Exit::Incomplete, format!("{name} failed: {text}"));
             return true;

@@ -270,6 +270,47 @@ fn rollback_goes_in_reverse_and_leaves_nothing() {
 }
 
 #[test]
+fn a_failed_start_names_every_daemon_that_failed() {
+    let flags = [Flags::default(), Flags { no_rollback: true, ..Default::default() }, Flags { keep_going: true, ..Default::default() }];
+    for (flags, code) in flags.into_iter().zip([6, 5, 5]) {
+        let mut world = World::new();
+        world.missing.extend([Daemon::Gateway, Daemon::Worker(Pool::Push), Daemon::PluginHost]);
+        world.begin(Kind::Start, &[], flags).unwrap();
+        world.pass(3000);
+        let mut named: Vec<&str> = world.last().message.split("; ").filter_map(|part| Some(part.split_once(" failed: ")?.0)).collect();
+        named.sort_unstable();
+        assert_eq!((world.last().code(), named), (code, vec!["gateway@0", "plugin-host@0", "worker.push@0"]));
+    }
+}
+
+#[test]
+fn a_failed_start_waits_a_limited_time_for_daemons_that_are_still_starting() {
+    let user = Daemon::Worker(Pool::User);
+    let failing = || {
+        let mut world = World::new();
+        world.mute.extend([at(user), at(CHANNEL)]);
+        world.start();
+        world.die(user, Exit::Code(78));
+        world.pass(500);
+        assert!(world.ended.is_empty() && world.signals.is_empty());
+        world
+    };
+    let first = "worker.user@0 failed: exit 78 (configuration refused)";
+    let mut world = failing();
+    world.die(CHANNEL, Exit::Code(3));
+    assert_eq!(world.last().message, format!("{first}; worker.channel@0 failed: exit 3"));
+    assert!(world.table.is_down() && world.admitted.is_empty());
+
+    let mut world = failing();
+    world.pass(2500);
+    assert_eq!((world.last().message.as_str(), world.table.is_down()), (first, true));
+
+    let mut world = failing();
+    world.begin(Kind::Stop, &[], Flags::default()).unwrap();
+    assert_eq!((world.ended[0].message.as_str(), world.table.is_down()), (first, true));
+}
+
+#[test]
 fn a_clean_stop_reports_no_daemon_as_degraded() {
     let cascade = Flags { cascade: true, ..Default::default() };
     for (kind, names, flags) in

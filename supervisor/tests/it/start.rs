@@ -62,11 +62,13 @@ async fn rolls_back_when_a_part_fails_for_good() {
 }
 
 #[tokio::test]
-async fn names_a_missing_binary_and_does_not_loop() {
+async fn names_all_missing_binaries_and_does_not_loop() {
     let plan = Plan::new("");
     std::fs::remove_file(plan.path().join("bin/wk-gateway")).unwrap();
+    std::fs::remove_file(plan.path().join("bin/wk-api")).unwrap();
     let (code, text) = run_to_end(&plan).await.unwrap();
     assert_eq!(code, 100, "{text}");
+    assert!(text.lines().last().is_some_and(|l| l.contains("gateway@0 failed") && l.contains("api@0 failed")), "{text}");
     assert!(text.contains("gateway@0 failed: cannot execute") && text.contains("bin/wk-gateway: No such file"), "{text}");
     let events = std::fs::read_to_string(plan.path().join(FAULTS).join("events")).unwrap_or_default();
     assert!(!events.contains("cluster@0 2 spawn"), "{events}");

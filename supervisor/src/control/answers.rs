@@ -93,7 +93,7 @@ impl Shared {
             message: String::new(),
             instance: Some(self.instance(snapshot, view, Duration::ZERO)),
             chain: why.chain.iter().map(link).collect(),
-            last_exit: view.last_end.map(|end| last_exit(end, why.last_end_ago.unwrap_or_default())),
+            last_exit: view.last_end.as_ref().map(|end| last_exit(end, why.last_end_ago.unwrap_or_default())),
             log_tail: crate::observe::logs::tail(&self.config.log_path(view.name), why.log_from),
             backoff_ms: (next..next + PAUSES_SHOWN).map(|n| millis(delay(&why.backoff, n))).collect(),
             backoff_jitter: Some(why.backoff.jitter.0),
@@ -133,7 +133,7 @@ pub(super) fn starts(snapshot: &Snapshot) -> Vec<pb::Timing> {
     starts
 }
 
-fn last_exit(end: LastEnd, ago: Duration) -> pb::LastExit {
+fn last_exit(end: &LastEnd, ago: Duration) -> pb::LastExit {
     let (code, signal, core) = match end.exit {
         Exit::Code(code) => (Some(code), None, false),
         Exit::Signal { signal, core } => (None, Some(signal), core),

@@ -12,6 +12,7 @@ use crate::control::roles::Actor;
 use crate::observe::events::Cause;
 use crate::observe::logs::Position;
 use crate::reload::values;
+use crate::table::cause::Sent;
 use crate::table::plan::Experience;
 use crate::table::{InstanceView, Kind, Refusal, Request};
 
@@ -143,7 +144,7 @@ impl Engine {
             Mark::Hold => (self.table.hold(names)?, "held"),
             Mark::Unhold => (self.table.unhold(names)?, "no longer held"),
             Mark::Reset => (self.table.reset(names)?, "reset"),
-            Mark::Signal(signal, back_after) => (self.send_signal(names, signal, back_after)?, "signalled"),
+            Mark::Signal(signal, back_after) => (self.send_signal(names, Sent { signal, by: actor.to_string() }, back_after)?, "signalled"),
         };
         for name in &done {
             let text = match mark {
@@ -158,15 +159,16 @@ impl Engine {
         Ok(if list.is_empty() { format!("nothing was to be {word}") } else { format!("{word}: {}", list.join(", ")) })
     }
 
-    fn send_signal(&mut self, names: &[String], signal: i32, back_after: Option<Duration>) -> Result<Vec<InstanceName>, Refusal> {
-        let (found, back_after) = (self.table.resolve(names)?, back_after.filter(|_| signal == KILL));
+    fn send_signal(&mut self, names: &[String], sent: Sent, back_after: Option<Duration>) -> Result<Vec<InstanceName>, Refusal> {
+        let (found, back_after) = (self.table.resolve(names)?, back_after.filter(|_| sent.signal == KILL));
         if back_after.is_some() {
             self.table.come_back(&found)?;
         }
         let mut done = Vec::new();
         for name in found {
-            let Some(sent) = self.children.deliver(name, signal) else { continue };
-            sent.map_err(|e| Refusal::new(Exit::Bug, format!("{name}: {e}")))?;
+            let Some(delivered) = self.children.deliver(name, sent.signal) else { continue };
+            delivered.map_err(|e| Refusal::new(Exit::Bug, format!("{name}: {e}")))?;
+            self.table.signalled(name, sent.clone());
             if let Some(back_after) = back_after {
                 self.table.kill(name, back_after);
             }
@@ -179,7 +181,7 @@ impl Engine {
     pub(crate) fn why(&self, name: InstanceName) -> Option<Why> {
         let now = self.now();
         let chain = self.table.chain(now, name);
-        let last_end_ago = chain.first()?.last_end.map(|end| now.saturating_sub(end.at));
+        let last_end_ago = chain.first()?.last_end.as_ref().map(|end| now.saturating_sub(end.at));
         let backoff = self.config.spec.policy(name.daemon).backoff;
         Some(Why { chain, last_end_ago, log_from: self.children.log_from(name), backoff })
     }

@@ -13,7 +13,8 @@ impl Engine {
     pub(super) fn looping(&mut self, name: InstanceName, cause: &Cause) {
         self.counters.crash_loop(name.daemon);
         let window = CRASH_LOOP_WINDOW.as_secs();
-        let text = format!("crash loop: {CRASH_LOOP_COUNT} crashes within {window} s, the last one: {cause}; it is tried again");
+        let last = self.table.instances().find(|i| i.name == name).map_or_else(|| cause.to_string(), |i| i.cause_text(cause));
+        let text = format!("crash loop: {CRASH_LOOP_COUNT} crashes within {window} s, the last one: {last}; it is tried again");
         tracing::error!(%name, text, "instance");
         self.event(None, KIND_CRASH_LOOP, events::Cause::of(cause), Some(name), text);
     }

@@ -5,6 +5,7 @@ use std::fmt;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
+use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 
 /// Exit codes after which a restart cannot help: usage error, missing permission, bad configuration.
@@ -119,22 +120,37 @@ impl fmt::Display for Exit {
     }
 }
 
-fn signal_name(signal: i32) -> &'static str {
-    match signal {
-        4 => " (ILL)",
-        6 => " (ABRT)",
-        7 => " (BUS)",
-        9 => " (KILL)",
-        11 => " (SEGV)",
-        15 => " (TERM)",
-        _ => "",
+/// Name to print after the number of a signal: ` (KILL)`. Empty if it has none.
+fn signal_name(signal: i32) -> String {
+    Signal::try_from(signal).map_or_else(|_| String::new(), |signal| format!(" ({})", signal.as_str().trim_start_matches("SIG")))
+}
+
+/// Signal that the supervisor has sent on request: for `wkctl signal`, the manager or the demo.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sent {
+    pub signal: i32,
+    /// Who asked for it.
+    pub by: String,
+}
+
+impl Sent {
+    /// Whether this signal explains the end of its process. A daemon handles TERM and INT, and then exits with a code.
+    pub(super) fn explains(&self, exit: Exit) -> bool {
+        matches!(self.signal, libc::SIGKILL | libc::SIGTERM | libc::SIGINT | libc::SIGSTOP)
+            || matches!(exit, Exit::Signal { signal, .. } if signal == self.signal)
+    }
+}
+
+impl fmt::Display for Sent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "signal {}{} sent by {}", self.signal, signal_name(self.signal), self.by)
     }
 }
 
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            // If a signal counts as the cause of a crash, the supervisor did not send it.
+            // The sender of these signals is unknown. For a known one, see `LastEnd::text`.
             Self::Exit(Exit::Signal { signal: 9, .. }) => f.write_str("signal 9 (KILL, not ours, perhaps out of memory)"),
             Self::Exit(Exit::Signal { signal: 15, .. }) => f.write_str("signal 15 (TERM, not ours)"),
             Self::Exit(exit) => exit.fmt(f),

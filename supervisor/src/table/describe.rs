@@ -89,7 +89,7 @@ impl Table {
     /// Whether the last process ended through no fault of its own: it was killed or stopped from outside, ran out of memory, or was killed
     /// at the deadline of a stop.
     pub fn was_killed(&self, name: InstanceName) -> bool {
-        self.instances.get(&name).and_then(|i| i.last_end).is_some_and(|end| end.killed)
+        self.instances.get(&name).and_then(|i| i.last_end.as_ref()).is_some_and(|end| end.killed)
     }
 
     /// Timing of the last completed start.
@@ -161,7 +161,7 @@ impl Table {
             wanted: self.wanted(name),
             adopted: run.is_some_and(|r| r.adopted),
             held: self.held.contains(&name),
-            last_end: instance.last_end,
+            last_end: instance.last_end.clone(),
             crashes: instance.backoff.crashes(),
             next_attempt: match &instance.rest {
                 Rest::Backoff { until, .. } if !self.held.contains(&name) => Some(until.saturating_sub(now)),
@@ -249,12 +249,12 @@ impl Table {
         match &instance.rest {
             Rest::Spawning => "fork and exec under way".into(),
             _ if !self.wanted(instance.name) => {
-                let last = instance.last_end.map_or(String::new(), |end| format!(", last {}", end.text()));
+                let last = instance.last_end.as_ref().map_or(String::new(), |end| format!(", last {}", end.text()));
                 format!("not wanted{last}")
             }
-            Rest::Idle if held => instance.last_end.map_or_else(|| "not started".into(), |end| end.text()),
+            Rest::Idle if held => instance.last_end.as_ref().map_or_else(|| "not started".into(), LastEnd::text),
             Rest::Idle => "about to be started".into(),
-            Rest::Backoff { cause, .. } if held => format!("{cause}; `wkctl unhold` starts it"),
+            Rest::Backoff { cause, .. } if held => format!("{}; `wkctl unhold` starts it", instance.cause_text(cause)),
             Rest::Backoff { until, cause } => {
                 let wait = until.saturating_sub(now).as_secs_f64();
                 let flag = if instance.backoff.crash_loop().is_some() { "; crash loop" } else { "" };
@@ -313,7 +313,7 @@ impl Table {
         let (mut list, mut more) = (Vec::new(), 0);
         for instance in self.missing(now, name) {
             match &instance.rest {
-                Rest::Failed(cause) => return format!("{} failed: {cause}", instance.name),
+                Rest::Failed(cause) => return format!("{} failed: {}", instance.name, instance.cause_text(cause)),
                 _ if list.len() < AWAY_SHOWN => list.push(instance.name.to_string()),
                 _ => more += 1,
             }

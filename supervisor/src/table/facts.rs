@@ -118,13 +118,16 @@ impl Table {
         let Some(instance) = self.instances.get_mut(&name) else { return };
         let Some(run) = instance.run.take() else { return };
         let generation = instance.generation;
-        let planned = run.ending.as_ref().is_some_and(|e| e.cause.is_none());
+        let planned = run.ending.is_some();
         // If the supervisor ended a process because of a fault, blame the process, unless someone had sent it SIGSTOP.
         let killed = match &run.ending {
             Some(Ending { cause: Some(_), .. }) => run.stopped,
             _ => matches!(exit, Exit::OutOfMemory | Exit::Signal { signal: 9, .. }),
         };
-        instance.last_end = Some(LastEnd { generation, exit, at: now, up: now.saturating_sub(run.times.spawn), planned, killed });
+        let sent = run.sent.filter(|sent| sent.explains(exit));
+        let end = LastEnd { generation, exit, at: now, up: now.saturating_sub(run.times.spawn), planned, killed, sent };
+        let ended = end.text();
+        instance.last_end = Some(end);
         instance.rest = Rest::Idle;
         let took = run.ending.as_ref().map_or(Duration::ZERO, |e| now.saturating_sub(e.began));
         let asked = matches!(exit, Exit::Signal { signal: 15, .. });
@@ -138,7 +141,7 @@ impl Table {
         match run.ending {
             Some(Ending { cause: None, .. }) => {
                 self.out.push(Action::Measured(name, Measure::Stopped(took)));
-                self.note(name, outcome != Outcome::Clean, format!("stopped ({exit})"));
+                self.note(name, outcome != Outcome::Clean, format!("stopped ({ended})"));
             }
             // A daemon that restarts because another node has taken over its work has not crashed. But if it was ready only for a moment,
             // count a crash, because such restarts could repeat without end.
@@ -160,10 +163,10 @@ impl Table {
 
     fn crashed(&mut self, now: Time, name: InstanceName, cause: Cause, ready_for: Option<Duration>) {
         if self.spec.daemons.get(&name.daemon).is_some_and(|s| s.ends_well(&cause)) {
-            if let Some(instance) = self.instances.get_mut(&name) {
-                instance.rest = Rest::Exited;
-            }
-            self.note(name, false, format!("{cause}; its restart policy does not restart it"));
+            let Some(instance) = self.instances.get_mut(&name) else { return };
+            instance.rest = Rest::Exited;
+            let text = format!("{}; its restart policy does not restart it", instance.cause_text(&cause));
+            self.note(name, false, text);
             return self.observe_one(now, name);
         }
         let (jitter, policy) = (self.restarts.jitter(), self.spec.policy(name.daemon).backoff);
@@ -188,8 +191,9 @@ impl Table {
         };
         instance.rest = rest;
         let looping = instance.backoff.crash_loop().is_some() && before.is_none();
+        let cause_text = instance.cause_text(&cause);
         self.note(name, true, text);
-        self.ops.of_mut(name).for_each(|op| op.add_failure(name, cause.to_string()));
+        self.ops.of_mut(name).for_each(|op| op.add_failure(name, cause_text.clone()));
         // One bad item can crash a whole pool. Report only the first crash loop of a daemon.
         let told = self.of(name.daemon).any(|i| i.name != name && i.backoff.crash_loop().is_some());
         if looping && !told {

@@ -11,7 +11,7 @@ use super::exchange::Exchange;
 use super::work::Progress;
 use crate::spec::Spec;
 use crate::table::backoff::{Backoff, Time};
-use crate::table::cause::{Cause, Exit};
+use crate::table::cause::{Cause, Exit, Sent};
 
 /// Rank of a state. The higher it is, the more likely an instance in this state is the root cause of a problem.
 pub fn severity(state: State) -> u8 {
@@ -90,6 +90,9 @@ pub struct Run {
     pub stopped: bool,
     /// Set while the supervisor ends the process.
     pub ending: Option<Ending>,
+    /// Last signal that was sent on request.
+    #[serde(default)]
+    pub sent: Option<Sent>,
     pub times: Times,
     /// Whether an earlier supervisor started the process.
     pub adopted: bool,
@@ -188,7 +191,7 @@ pub enum Rest {
 }
 
 /// End of a generation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastEnd {
     pub generation: u64,
     pub exit: Exit,
@@ -201,12 +204,22 @@ pub struct LastEnd {
     /// Whether the process ended through no fault of its own, for example by SIGKILL from outside.
     #[serde(default)]
     pub killed: bool,
+    /// Signal that was sent on request and led to this end.
+    #[serde(default)]
+    pub sent: Option<Sent>,
 }
 
 impl LastEnd {
-    /// Describes how the process ended. The text says if a signal did not come from the supervisor.
+    /// Describes how the process ended, and who sent the signal if the supervisor did not decide to send it.
     pub fn text(&self) -> String {
-        if self.planned { self.exit.to_string() } else { Cause::Exit(self.exit).to_string() }
+        match (&self.sent, self.exit) {
+            (Some(sent), Exit::Signal { signal, core }) if signal == sent.signal => {
+                format!("{sent}{}", if core { ", core dumped" } else { "" })
+            }
+            (Some(sent), exit) => format!("{exit} after {sent}"),
+            (None, exit) if self.planned => exit.to_string(),
+            (None, exit) => Cause::Exit(exit).to_string(),
+        }
     }
 }
 
@@ -276,12 +289,20 @@ impl Instance {
         self.run.is_some() || matches!(self.rest, Rest::Spawning)
     }
 
+    /// The cause of the last crash, with the sender of a signal if it is known.
+    pub fn cause_text(&self, cause: &Cause) -> String {
+        match &self.last_end {
+            Some(end) if *cause == Cause::Exit(end.exit) => end.text(),
+            _ => cause.to_string(),
+        }
+    }
+
     /// The cause, and how the process ended if the supervisor had to end it.
     pub fn ended_for(&self, cause: &Cause) -> String {
         let ours = matches!(cause, Cause::Hang(_) | Cause::StartTimeout | Cause::Unready | Cause::Identity(_));
-        match self.last_end.filter(|_| ours) {
-            Some(end) => format!("{cause}, ended by {}", end.exit),
-            None => cause.to_string(),
+        match self.last_end.as_ref().filter(|_| ours) {
+            Some(end) => format!("{cause}, ended by {}", end.text()),
+            None => self.cause_text(cause),
         }
     }
 

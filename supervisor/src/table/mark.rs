@@ -8,6 +8,7 @@ use wk_types::{Daemon, Exit, InstanceName};
 use super::{EndStep, Refusal, Rest, Table};
 use crate::spec::Spec;
 use crate::table::backoff::Time;
+use crate::table::cause::Sent;
 
 impl Table {
     /// Puts the named instances on hold: they are not restarted when they end, not killed when they hang, and skipped by rolling restarts.
@@ -62,6 +63,14 @@ impl Table {
         match names.iter().find_map(|name| Some((name, self.ops.of(*name).next()?))) {
             Some((name, op)) => refuse(format!("operation {} changes {name} now", op.id())),
             None => Ok(()),
+        }
+    }
+
+    /// Records a signal that was sent on request, so that the end of the process can name the sender. No later signal replaces a SIGKILL.
+    pub fn signalled(&mut self, name: InstanceName, sent: Sent) {
+        let run = self.instances.get_mut(&name).and_then(|i| i.run.as_mut());
+        if let Some(run) = run.filter(|r| r.sent.as_ref().is_none_or(|earlier| earlier.signal != libc::SIGKILL)) {
+            run.sent = Some(sent);
         }
     }
 

@@ -262,8 +262,10 @@ impl Table {
     pub(super) fn failure(&self, name: InstanceName) -> Option<String> {
         let instance = self.instances.get(&name)?;
         match &instance.rest {
-            Rest::Failed(cause) => Some(cause.to_string()),
-            Rest::Backoff { cause, .. } if instance.start_crashes >= START_ATTEMPTS => Some(format!("{cause} ({START_ATTEMPTS} attempts)")),
+            Rest::Failed(cause) => Some(instance.cause_text(cause)),
+            Rest::Backoff { cause, .. } if instance.start_crashes >= START_ATTEMPTS => {
+                Some(format!("{} ({START_ATTEMPTS} attempts)", instance.cause_text(cause)))
+            }
             _ => instance
                 .run
                 .as_ref()?

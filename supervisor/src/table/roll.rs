@@ -144,7 +144,7 @@ impl Table {
 
     fn last_words(&self, instance: &Instance) -> String {
         match &instance.rest {
-            Rest::Backoff { cause, .. } => cause.to_string(),
+            Rest::Backoff { cause, .. } => instance.cause_text(cause),
             _ => instance.last_end.as_ref().map_or_else(|| "it crashed".to_owned(), LastEnd::text),
         }
     }

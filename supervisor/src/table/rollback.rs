@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use wk_types::{Exit, InstanceName};
 
 use super::phase::Phase;
-use super::{Kind, Op, Request, Rest, Run, Table};
+use super::{Instance, Kind, Op, Request, Rest, Run, Table};
 use crate::limits::FAILURE_GRACE;
 use crate::table::backoff::Time;
 
@@ -45,8 +45,8 @@ impl Table {
     /// Adds the targets that have failed or wait for a retry, including optional ones.
     fn collect_failures(&mut self, id: u64) {
         let Some(op) = self.ops.get(id) else { return };
-        let crash = |name: &InstanceName| match &self.instances.get(name)?.rest {
-            Rest::Backoff { cause, .. } => Some(cause.to_string()),
+        let crash = |name: &InstanceName| match self.instances.get(name)? {
+            instance @ Instance { rest: Rest::Backoff { cause, .. }, .. } => Some(instance.cause_text(cause)),
             _ => None,
         };
         let found: Vec<_> = op.targets.iter().filter_map(|n| Some((*n, self.start_failure(op, *n).or_else(|| crash(n))?))).collect();

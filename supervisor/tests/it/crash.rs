@@ -86,3 +86,14 @@ async fn kills_the_group_of_a_dead_daemon() {
     node.wait_gone(grandchild).await;
     node.wait("ready", |s| s.overall == "ready").await;
 }
+
+#[tokio::test]
+async fn why_and_the_log_name_the_sender_of_a_signal() {
+    let node = Node::start().await;
+    node.must_wkctl(&["signal", "worker.user", "KILL"]).await;
+    node.wait_back("worker.user@0", 1).await;
+    let sender = format!("signal 9 (KILL) sent by uid {} pid ", rustix::process::geteuid().as_raw());
+    let why = node.must_wkctl(&["why", "worker.user"]).await;
+    assert!(why.lines().any(|line| line.contains(&sender) && line.contains(" wkctl;")), "{why}");
+    node.said(&format!("worker.user@0 {sender}")).await;
+}

@@ -403,3 +403,36 @@ fn what_an_operator_kills_stays_dead_as_long_as_he_says_and_counts_no_crash() {
     world.begin(Kind::Stop, &["worker.channel"], Flags { cascade: true, ..Flags::default() }).unwrap();
     assert!(world.table.come_back(&name).unwrap_err().message.contains("operation"));
 }
+
+#[test]
+fn the_end_of_a_process_names_who_asked_for_the_signal() {
+    let (api, kill) = (at(Daemon::Api), Exit::Signal { signal: 9, core: false });
+    let cases = [
+        (&[9, 10][..], kill, "signal 9 (KILL) sent by ann"),
+        (&[6], Exit::Signal { signal: 6, core: true }, "signal 6 (ABRT) sent by ann, core dumped"),
+        (&[15], Exit::Code(0), "exit 0 after signal 15 (TERM) sent by ann"),
+        (&[19, 18], kill, "signal 9 (KILL, not ours, perhaps out of memory)"),
+        (&[10], Exit::Code(1), "exit 1"),
+    ];
+    for (signals, exit, text) in cases {
+        let mut world = World::new();
+        world.start();
+        signals.iter().for_each(|signal| world.table.signalled(api, cause::Sent { signal: *signal, by: "ann".into() }));
+        world.die(Daemon::Api, exit);
+        assert_eq!(world.table.view(world.now, api).unwrap().last_end.unwrap().text(), text);
+        let crash = world.moves.iter().find(|event| event.to == "backoff").unwrap();
+        assert!(crash.text.starts_with(&format!("{text}; next try")), "{crash:?}");
+        world.pass(1000);
+        world.die(Daemon::Api, kill);
+        assert!(world.table.view(world.now, api).unwrap().why.contains("not ours"), "the sender belongs to one process");
+    }
+}
+
+#[test]
+fn a_kill_after_a_hang_is_not_blamed_on_memory() {
+    let mut world = World::new();
+    world.start();
+    world.fact(at(Daemon::Api), Fact::HealthLost);
+    world.pass(60_000);
+    assert_eq!(world.table.view(world.now, at(Daemon::Api)).unwrap().last_end.unwrap().text(), "signal 9 (KILL)");
+}

@@ -24,6 +24,7 @@ const PHRASES: &[(&str, &str)] = &[
     ("exit 0, and left a process behind: must run in the foreground", "退出码 0，但留下了后台进程：必须在前台运行"),
     ("signal 9 (KILL, not ours, perhaps out of memory)", "信号 9（KILL，来自外部，可能内存不足）"),
     ("signal 15 (TERM, not ours)", "信号 15（TERM，来自外部）"),
+    ("signal {} sent by {}", "信号 {}，发送者：{}"),
     ("signal {}", "信号 {}"),
     ("no key differs", "配置没有变化"),
     ("1 key holds at once", "1 项配置已生效"),

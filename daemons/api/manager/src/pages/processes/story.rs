@@ -90,7 +90,7 @@ pub(crate) fn age(t: Lang, ms: u64) -> String {
 fn ended(t: Lang, exit: &LastExit) -> String {
     match (exit.code, exit.signal) {
         (Some(0), _) => t.ended_by_order().to_owned(),
-        (_, Some(signal)) if exit.text.contains("not ours") => t.ended_from_outside(signal),
+        (_, Some(signal)) if exit.text.contains("not ours") || exit.text.contains("sent by") => t.ended_from_outside(signal),
         _ => t.ended_with(reasons::exit(t, exit)),
     }
 }

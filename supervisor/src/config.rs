@@ -14,6 +14,7 @@ use crate::control::roles::{Policy, Role};
 use crate::engine::cgroup::Choice;
 use crate::hash::fnv1a;
 use crate::limits::FIRST_START_TIMEOUT_MAX;
+use crate::programs::{Programs, own_path};
 use crate::spec::Spec;
 
 /// Where the configuration comes from.
@@ -80,7 +81,7 @@ pub struct Config {
     pub data_dir: PathBuf,
     pub logs_dir: PathBuf,
     pub runtime_dir: PathBuf,
-    pub bin_dir: PathBuf,
+    pub programs: Programs,
     pub public: Vec<PublicAddr>,
     /// Daemons with their requirements and deadlines.
     pub spec: Spec,
@@ -199,10 +200,10 @@ impl Config {
     fn build(source: &Source, env: &Env, loaded: Loaded, uid: u32, usable: impl Fn(&Path) -> bool) -> Result<Self, LoadError> {
         let Loaded { config, warnings, sources, left_out, overruled } = loaded;
         let runtime_dir = wk_config::runtime_dir(&config, env, uid, usable)?;
-        let bin_dir = match env.get("WK_BIN_DIR") {
+        let programs = match env.get("WK_BIN_DIR") {
             // Resolve the path against the working folder of this process, because daemons run in another one.
-            Some(dir) => absolute(Path::new(dir)).into(),
-            None => std::env::current_exe().map_err(LoadError::BinDir)?.parent().map_or_else(PathBuf::new, Path::to_path_buf),
+            Some(dir) => Programs::Folder(absolute(Path::new(dir)).into()),
+            None => Programs::Beside(own_path().map_err(LoadError::BinDir)?.into()),
         };
         let json = config.to_json();
         Ok(Self {
@@ -213,7 +214,7 @@ impl Config {
             data_dir: config.data_path(),
             logs_dir: config.logs_path(),
             runtime_dir,
-            bin_dir,
+            programs,
             public: public(&config),
             spec: spec(&config),
             slots: slots(&config),
@@ -300,7 +301,7 @@ impl Config {
 
     /// Path of a daemon's program.
     pub fn exe(&self, daemon: Daemon) -> PathBuf {
-        self.spec.daemons.get(&daemon).map_or_else(PathBuf::new, |s| self.bin_dir.join(s.binary))
+        self.spec.daemons.get(&daemon).map_or_else(PathBuf::new, |s| self.programs.path(s.binary))
     }
 
     /// File with the times of the last starts.

@@ -23,6 +23,7 @@ pub mod metrics;
 pub mod observe;
 mod outlet;
 pub mod panic;
+pub mod programs;
 pub mod reload;
 pub mod runtime;
 pub mod service;

@@ -10,6 +10,7 @@ use wk_proto::supervisor::v1 as pb;
 
 use super::Shared;
 use crate::engine::{Snapshot, Why};
+use crate::observe::sample::binary_changed;
 use crate::observe::timing::Timing;
 use crate::spec::Spec;
 use crate::table::backoff::delay;
@@ -51,9 +52,9 @@ impl Shared {
     }
 
     pub(super) fn instance(&self, snapshot: &Snapshot, view: &InstanceView, age: Duration) -> pb::InstanceStatus {
-        let sample = self.sampler.of(view.pid, view.incarnation, view.state, &self.config.exe(view.name.daemon));
+        let sample = self.sampler.of(view.pid, view.incarnation, view.state);
         let mut pending_restart = Vec::new();
-        if sample.binary_changed {
+        if binary_changed(view.pid, &self.config.exe(view.name.daemon)) {
             pending_restart.push("binary".to_owned());
         }
         if snapshot.behind.contains(&view.name) {

@@ -22,7 +22,7 @@ impl Shared {
     }
 
     fn instance_metrics(&self, view: &InstanceView) -> String {
-        let used = self.sampler.of(view.pid, view.incarnation, view.state, &self.config.exe(view.name.daemon)).usage;
+        let used = self.sampler.of(view.pid, view.incarnation, view.state).usage;
         let flag = |on: bool| u8::from(on).to_string();
         let pause = format!("{:.3}", view.next_attempt.unwrap_or_default().as_secs_f64());
         let mut rows = vec![

@@ -32,9 +32,10 @@ impl Shared {
         if !binary_changed(cluster.pid, &program) {
             return Ok(());
         }
-        let used = in_use(self.config.sockets(cluster.name, cluster.generation).1).await;
-        match (used, known(&program).await) {
-            (Some(used), Some(known)) if known < used => {
+        // The operation itself will report a program that does not run at all.
+        let Some(known) = known(&program).await else { return Ok(()) };
+        match in_use(self.config.sockets(cluster.name, cluster.generation).1).await {
+            Some(used) if known < used => {
                 let text = format!(
                     "{} cannot read the data of this node: it knows features up to {known}, and the data use {used}. Nothing was ended. Install the newer \
                      programs again; the way back is a backup that is older than the upgrade",
@@ -42,7 +43,6 @@ impl Shared {
                 );
                 Err(Refusal::new(Exit::Usage, text))
             }
-            // The operation itself will report a program that does not run at all.
             _ => Ok(()),
         }
     }

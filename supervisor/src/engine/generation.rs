@@ -46,7 +46,7 @@ impl Engine {
 
     fn exchange_order(&self, name: InstanceName) -> Result<ReexecRequest, String> {
         let spec = self.config.spec.daemons.get(&name.daemon).ok_or("it is not part of this node")?;
-        let program = self.config.bin_dir.join(spec.binary);
+        let program = self.config.programs.path(spec.binary);
         let program = program.to_str().ok_or("the path of its program is not UTF-8")?.to_owned();
         let number = spawn::nonce().map_err(|err| err.to_string())?;
         Ok(ReexecRequest { program, config: self.config.json.clone(), number })

@@ -67,7 +67,7 @@ pub fn spawn(mut order: Order<'_>) -> Result<Spawned, Cause> {
     let name = order.marker.name;
     let generation = order.marker.generation;
     let spec = config.spec.daemons.get(&name.daemon).ok_or_else(|| permanent(format!("{name}: not part of this node")))?;
-    let exe = config.bin_dir.join(spec.binary);
+    let exe = config.programs.path(spec.binary);
     if name.daemon == Daemon::Cluster {
         stranded::link(config, Path::new(stranded::THEN)).map_err(|e| passing("stores", &e))?;
     }

@@ -26,8 +26,6 @@ pub struct Sample {
     pub fds_max: u64,
     /// Memory limit of its control group or of one above it. 0: none. Unit: bytes.
     pub memory_max: u64,
-    /// Whether the program file was replaced since the process started.
-    pub binary_changed: bool,
 }
 
 /// Process id, incarnation and state. The state is part of the key because a process that has just been spawned has almost no memory and
@@ -43,18 +41,18 @@ pub struct Sampler {
 impl Sampler {
     /// Measures a process. Empty for pid 0. `incarnation` distinguishes processes that had the same pid.
     #[must_use]
-    pub fn of(&self, pid: u32, incarnation: u64, state: State, exe: &Path) -> Sample {
+    pub fn of(&self, pid: u32, incarnation: u64, state: State) -> Sample {
         if pid == 0 {
             return Sample::default();
         }
-        let Ok(mut kept) = self.kept.lock() else { return read(pid, exe) };
+        let Ok(mut kept) = self.kept.lock() else { return read(pid) };
         match kept.get(&(pid, incarnation, state)) {
             Some((at, sample)) if at.elapsed() < FRESH => *sample,
             _ => {
                 if kept.len() >= KEPT_MAX {
                     kept.retain(|_, (at, _)| at.elapsed() < FRESH);
                 }
-                let sample = read(pid, exe);
+                let sample = read(pid);
                 kept.insert((pid, incarnation, state), (Instant::now(), sample));
                 sample
             }
@@ -69,12 +67,12 @@ pub fn binary_changed(pid: u32, exe: &Path) -> bool {
     running.is_some() && installed.is_some() && running != installed
 }
 
-fn read(pid: u32, exe: &Path) -> Sample {
+fn read(pid: u32) -> Sample {
     let limit = proc::process(pid).and_then(|process| Some(process.limits().ok()?.max_open_files.soft_limit));
     let fds_max = if let Some(LimitValue::Value(max)) = limit { max } else { 0 };
     let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
     let memory_max = wk_config::memory_limits(Path::new("/sys/fs/cgroup"), &groups).into_iter().min().unwrap_or(0);
-    Sample { usage: usage(pid), fds_max, memory_max, binary_changed: binary_changed(pid, exe) }
+    Sample { usage: usage(pid), fds_max, memory_max }
 }
 
 #[cfg(test)]
@@ -82,20 +80,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sees_a_replaced_program_and_remembers() {
+    fn sees_a_replaced_program() {
         let me = std::process::id();
-        let own = fs::read_link("/proc/self/exe").unwrap();
-        let sampler = Sampler::default();
-        assert!(!sampler.of(me, 1, State::Ready, &own).binary_changed);
-        assert!(sampler.of(me, 2, State::Ready, Path::new("/bin/sh")).binary_changed);
-        assert!(!sampler.of(me, 1, State::Ready, Path::new("/bin/sh")).binary_changed, "still fresh");
-        assert!(sampler.of(me, 1, State::Ready, &own).fds_max > 0);
+        assert!(!binary_changed(me, &fs::read_link("/proc/self/exe").unwrap()));
+        assert!(binary_changed(me, Path::new("/bin/sh")));
     }
 
     #[test]
-    fn measures_again_when_the_state_has_changed() {
+    fn reuses_a_measurement_only_for_the_same_process_and_state() {
         let (me, sampler) = (std::process::id(), Sampler::default());
-        assert!(sampler.of(me, 1, State::Starting, Path::new("/bin/sh")).binary_changed);
-        assert!(!sampler.of(me, 1, State::Ready, Path::new("/proc/self/exe")).binary_changed);
+        let fresh = (Instant::now() + Duration::from_secs(3600), Sample::default());
+        sampler.kept.lock().unwrap().insert((me, 1, State::Starting), fresh);
+        assert_eq!(sampler.of(me, 1, State::Starting).fds_max, 0);
+        assert!(sampler.of(me, 1, State::Ready).fds_max > 0 && sampler.of(me, 2, State::Starting).fds_max > 0);
     }
 }

@@ -19,6 +19,7 @@ use crate::engine::proc;
 use crate::engine::process::Process;
 use crate::engine::sys;
 use crate::limits::INTENT_WAIT;
+use crate::programs::Programs;
 use crate::spec::Spec;
 use crate::table::cause::Exit;
 use crate::takeover::ledger::{Intent, Saved};
@@ -56,7 +57,7 @@ pub fn survey(
     dir: &Path,
     saved: Option<&Saved>,
     spec: &Spec,
-    bin_dir: &Path,
+    programs: &Programs,
     kept: &BTreeMap<InstanceName, OwnedFd>,
     patience: &Patience<'_>,
 ) -> Survey {
@@ -93,7 +94,7 @@ pub fn survey(
             && spec
                 .daemons
                 .get(&stray.marker.name.daemon)
-                .is_some_and(|s| runs(stray.pid, &bin_dir.join(s.binary)) && has_args(stray.pid, &s.args));
+                .is_some_and(|s| runs(stray.pid, &programs.path(s.binary)) && has_args(stray.pid, &s.args));
         match verify(dir, &stray.marker, stray.pid, None) {
             Ok(process) if plausible => {
                 let start_time = proc::stat(stray.pid).map_or(0, |stat| stat.starttime);
@@ -131,12 +132,12 @@ fn verify(dir: &Path, marker: &Marker, pid: u32, started: Option<u64>) -> Result
     if same { Ok(process) } else { Err(Exit::Unknown) }
 }
 
-/// Whether `pid` runs this binary, or the one that was at this path before an upgrade.
+/// Whether `pid` runs this binary, or that of another release, which may be in another folder.
 fn runs(pid: u32, binary: &Path) -> bool {
     let Some(exe) = proc::process(pid).and_then(|process| process.exe().ok()) else { return false };
     let exe = exe.to_string_lossy();
     let wanted = fs::canonicalize(binary).unwrap_or_else(|_| binary.to_path_buf());
-    Path::new(exe.strip_suffix(" (deleted)").unwrap_or(&exe)) == wanted
+    Path::new(exe.strip_suffix(" (deleted)").unwrap_or(&exe)).file_name() == wanted.file_name()
 }
 
 fn has_args(pid: u32, args: &[&str]) -> bool {
@@ -207,8 +208,10 @@ mod tests {
         saved.instances.insert(name, (Instance { generation: 1, run, ..Instance::new(name) }, started));
         let dir = tempfile::tempdir().unwrap();
         let patience = Patience { hard: BTreeMap::new(), working: &|| {} };
-        let dead =
-            |kept| survey(dir.path(), Some(&saved), &Spec::standard(std::time::Duration::ZERO), Path::new("/"), &kept, &patience).dead;
+        let dead = |kept| {
+            survey(dir.path(), Some(&saved), &Spec::standard(std::time::Duration::ZERO), &Programs::Folder("/".into()), &kept, &patience)
+                .dead
+        };
         assert_eq!(dead(BTreeMap::from([(name, handle)])), [(name, Exit::Code(42))]);
         assert_eq!(dead(BTreeMap::new()), [(name, Exit::Unknown)], "without it nobody knows");
     }

@@ -68,7 +68,7 @@ pub fn configured(config: &Config) -> BTreeMap<String, u16> {
 pub fn find(config: &Config, runtime: &Runtime, passed: &mut Passed, exchanged: bool) -> Result<Predecessor, RuntimeError> {
     let saved = Ledger::read(&runtime.ledger());
     let patience = Patience { hard: config.spec.hard_stops(), working: &|| notify::more_time(&config.env) };
-    let survey = adopt::survey(runtime.dir(), saved.as_ref(), &config.spec, &config.bin_dir, &passed.children(), &patience);
+    let survey = adopt::survey(runtime.dir(), saved.as_ref(), &config.spec, &config.programs, &passed.children(), &patience);
     let sockets = |f: &WatchedProcess| {
         let (name, generation) = (f.marker.name, f.marker.generation);
         let links = config.spec.housed(name.daemon).map(move |daemon| config.sockets(InstanceName { daemon, ..name }, generation).1);

@@ -46,12 +46,7 @@ impl Origin {
     #[expect(clippy::disallowed_methods, reason = "the environment is handed on as it is, not read")]
     pub fn here() -> io::Result<Self> {
         let args: Vec<OsString> = std::env::args_os().collect();
-        // Use the path that was given. An upgrade may have pointed its link to another version.
-        let given = args.first().map(PathBuf::from).filter(|p| p.components().count() > 1);
-        let binary = match given {
-            Some(path) => std::path::absolute(path)?,
-            None => std::env::current_exe()?,
-        };
+        let binary = crate::programs::own_path()?.to_owned();
         let stale = |name: &OsString| name == VARIABLE || name.to_string_lossy().starts_with("LISTEN_");
         Ok(Self { binary, args, vars: std::env::vars_os().filter(|(name, _)| !stale(name)).collect() })
     }

@@ -19,6 +19,7 @@ mod policies;
 mod process;
 mod reexec;
 mod refused;
+mod releases;
 mod roll;
 mod start;
 mod stop;

@@ -22,7 +22,7 @@ pub(crate) const FAULTS: &str = "r/1001/faults";
 
 /// Timeout of every wait. A busy machine needs a few seconds.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-const BINARIES: [&str; 5] = ["wk-cluster", "wk-gateway", "wk-api", "wk-worker", "wk-plugin-host"];
+pub(crate) const BINARIES: [&str; 5] = ["wk-cluster", "wk-gateway", "wk-api", "wk-worker", "wk-plugin-host"];
 
 pub(crate) struct Node {
     dir: tempfile::TempDir,
@@ -295,6 +295,10 @@ impl Node {
 
     pub(crate) fn spawn_supervisor(&mut self) {
         self.supervisor = spawn(self.dir.path());
+    }
+
+    pub(crate) fn spawn_supervisor_as(&mut self, command: Command) {
+        self.supervisor = spawn_command(self.dir.path(), command);
     }
 
     pub(crate) fn spawn_supervisor_in(&mut self, folder: &str) {

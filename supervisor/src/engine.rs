@@ -205,6 +205,7 @@ impl Engine {
     /// The signal handlers cannot be installed.
     pub async fn run(mut self) -> std::io::Result<(Exit, Runtime)> {
         let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGCHLD])?;
+        crate::early_stop::disarm();
         crate::takeover::reexec::unblock_signals()?;
         self.first = Some(FirstStart::new(self.config.settings.supervisor.start_retries));
         self.inherit();

@@ -14,6 +14,7 @@ pub mod check;
 pub mod config;
 pub mod console;
 pub mod control;
+pub mod early_stop;
 pub mod engine;
 pub mod failure;
 mod files;

@@ -9,12 +9,12 @@ use wk_config::Env;
 use wk_ctl::installed::FOLDERS;
 use wk_ctl::paint::Paint;
 use wk_ctl::{GraphFormat, graph, report};
-use wk_supervisor::check;
 use wk_supervisor::config::Source;
 use wk_supervisor::failure::chain;
 use wk_supervisor::service::{self, Options};
 use wk_supervisor::systemd::generate::{self, GenerateError};
 use wk_supervisor::takeover::reap::{self, Reaped};
+use wk_supervisor::{check, early_stop};
 use wk_types::Exit;
 
 const EXIT_CODES: &str = "Exit codes:
@@ -108,6 +108,13 @@ fn say(text: &str) -> Exit {
 
 fn main() -> ExitCode {
     let env = Env::process();
+    // Do this before parsing the command line, because a stop signal is lost until then.
+    if std::env::args_os().nth(1).is_some_and(|command| command == "run")
+        && let Err(err) = early_stop::arm(&env)
+    {
+        writeln!(io::stderr(), "wksupervisor: install signal handlers: {err}").unwrap_or_default();
+        return Exit::Bug.into();
+    }
     let command = match Cli::try_parse() {
         Ok(cli) => cli.command,
         Err(message) => {

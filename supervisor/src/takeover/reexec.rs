@@ -27,7 +27,7 @@ use crate::systemd::notify::Passed;
 use crate::takeover::ledger::{Saved, boot_id};
 
 /// Variable with the number of the memfd.
-const VARIABLE: &str = "WK_REEXEC";
+pub(crate) const VARIABLE: &str = "WK_REEXEC";
 /// Version of [`Carried`].
 const VERSION: u32 = 1;
 /// Largest state. Unit: bytes.

@@ -5,6 +5,7 @@ mod chaos;
 mod commands;
 mod control;
 mod crash;
+mod early_stop;
 mod faults;
 mod forms;
 mod journal;

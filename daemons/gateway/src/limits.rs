@@ -99,6 +99,8 @@ pub const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 pub const PING_AFTER: Duration = Duration::from_secs(30);
 /// Resolution of a reactor's timers.
 pub const TIMER_TICK: Duration = Duration::from_millis(64);
+/// A reactor that wakes up later than planned by more than this was paused. Unit: ms.
+pub const PAUSE_MS_MIN: u64 = 1_000;
 /// Interval at which the gateway checks whether a full link has room again.
 pub const CONGESTION_CHECK: Duration = Duration::from_millis(5);
 /// When the gateway stops, connected clients have this time to send their CONNECT. The gateway then waits for the answer to it.

@@ -43,7 +43,21 @@ impl Conn {
         if self.is_ws { self.active_ms.max(self.pinged_ms) + settings.ping_after_ms } else { u64::MAX }
     }
 
-    /// Handles an expired timer. Returns the time for the next timer.
+    /// Moves all deadlines of the connection back by this time.
+    pub(super) fn postpone(&mut self, by_ms: u64) {
+        self.accepted_ms += by_ms;
+        self.active_ms += by_ms;
+        if self.close_ms > 0 {
+            self.close_ms += by_ms;
+        }
+    }
+
+    /// True when no input was read for the idle timeout.
+    pub(super) fn is_idle(&self, now_ms: u64, settings: &Settings) -> bool {
+        self.stage == Stage::Open && self.active_ms + settings.idle_ms <= now_ms
+    }
+
+    /// Handles an expired timer. Returns the time for the next timer. `reading`: the gateway reads from the socket, and is not behind.
     pub(super) fn on_timer(&mut self, reading: bool, cx: &mut Cx<'_>) -> Result<u64, End> {
         let due = self.due_ms(cx.settings);
         if due > cx.now_ms {
@@ -84,9 +98,9 @@ impl Conn {
             ws::put_head(cx.out, Opcode::Ping, 0);
         }
         if !reading {
-            // While the gateway has paused reading, the client does not count as idle.
+            // The client does not count as idle while the gateway leaves its input unread.
             self.active_ms = cx.now_ms;
-        } else if self.active_ms + cx.settings.idle_ms <= cx.now_ms {
+        } else if self.is_idle(cx.now_ms, cx.settings) {
             return Err(End::at_once(CloseReason::Idle));
         }
         Ok(self.due_ms(cx.settings))

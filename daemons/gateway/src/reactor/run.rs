@@ -26,7 +26,7 @@ use super::sys::Completion;
 use super::timer::Wheel;
 use super::{Common, ws};
 use crate::exchange::{CloseReason, Command, Event, Mailbox, Posted, Transport};
-use crate::limits::HANDSHAKES_PER_ROUND;
+use crate::limits::{HANDSHAKES_PER_ROUND, PAUSE_MS_MIN};
 use wk_rpc::clock::{monotonic_ms, monotonic_us};
 use wk_telemetry::LocalHistogram;
 
@@ -166,8 +166,7 @@ impl Reactor {
             let wait = if rests { self.time_to_timer() } else { Some(Duration::ZERO) };
             self.look(wait, &mut completions)?;
             self.place.mailbox.awake();
-            self.workspace.now_us = monotonic_us();
-            self.workspace.now_ms = self.workspace.now_us / 1000;
+            self.begin_round(wait);
             self.workspace.ids.begin();
             self.common.metrics.rounds.inc();
             self.go_on_with_handshakes();
@@ -191,6 +190,23 @@ impl Reactor {
             self.answered.flush();
             if self.draining && self.slots.is_empty() && self.listeners.iter().all(|l| !l.armed) {
                 return Ok(());
+            }
+        }
+    }
+
+    /// Reads the clock. If the process or machine was paused, the time since the last round does not count towards the timeouts of
+    /// connections, because the gateway could not hear its clients. `wait`: the timeout of the wait that has just ended.
+    fn begin_round(&mut self, wait: Option<Duration>) {
+        self.workspace.now_us = monotonic_us();
+        let last_ms = std::mem::replace(&mut self.workspace.now_ms, self.workspace.now_us / 1000);
+        let gap_ms = self.workspace.now_ms.saturating_sub(last_ms);
+        if wait.is_some_and(|wait| u128::from(gap_ms) > wait.as_millis() + u128::from(PAUSE_MS_MIN)) {
+            tracing::info!(reactor = self.place.index, gap_ms, "reactor was paused, timeouts of clients are extended");
+            for (_, slot) in &mut self.slots {
+                slot.conn.postpone(gap_ms);
+                if let Some(sending) = &mut slot.sending {
+                    sending.since_ms += gap_ms;
+                }
             }
         }
     }
@@ -326,7 +342,10 @@ impl Reactor {
         if watched {
             slot.watch_ms = 0;
         }
-        let reading = slot.receive == Receive::Armed;
+        // A short pause can make the timer fire before the input is read. So ask the socket before a client is closed as idle.
+        let unread = slot.conn.is_idle(self.workspace.now_ms, &self.common.settings)
+            && rustix::io::ioctl_fionread(&slot.socket).is_ok_and(|bytes| bytes > 0);
+        let reading = slot.receive == Receive::Armed && !unread;
         let mut next = None;
         let (workspace, common) = (&mut self.workspace, &self.common);
         work_on(slot, workspace, common, |conn, cx| {

@@ -3,12 +3,15 @@
 //!
 //! The gateway first checks a connection after `first_bytes_ms`, and then at each following deadline.
 
+use std::os::fd::OwnedFd;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use wk_config::Reactor;
 use wk_gateway::config::Settings;
 use wk_gateway::exchange::CloseReason;
 
+use crate::alone::alone;
 use crate::client::{Client, UPGRADE, connect_frame};
 use crate::rig::{Rig, settings};
 
@@ -17,6 +20,7 @@ on_both! {
     trickling_does_not_hold_a_connection,
     a_connect_without_an_answer_is_closed_but_waits_for_an_absent_owner,
     idle_connections_are_closed_and_pings_keep_them,
+    a_pause_of_the_process_closes_no_client,
 }
 
 fn silent_connections_are_closed(on: Reactor) {
@@ -95,5 +99,38 @@ fn idle_connections_are_closed_and_pings_keep_them(on: Reactor) {
     }
     assert!(client.rest().is_empty());
     assert_eq!(rig.closed_reason(), CloseReason::Idle);
+    rig.stop();
+}
+
+fn a_pause_of_the_process_closes_no_client(on: Reactor) {
+    if !alone("timers::a_pause_of_the_process_closes_no_client", on) {
+        return;
+    }
+    let rig = Rig::start(Settings { first_bytes_ms: 5_000, idle_ms: 5_000, ..settings(on) });
+    let mut client = Client::connect(rig.tcp);
+    client.send(&connect_frame("ann"));
+    rig.accept(&rig.login());
+    client.frame();
+    // A shell stops this process and runs a script, whose output the client sends. The letter `p` is a PING.
+    let pause = |client: &Client, script: &str| {
+        let socket = OwnedFd::from(client.socket.try_clone().unwrap());
+        let script = format!("kill -STOP $PPID; {script}; kill -CONT $PPID");
+        assert!(Command::new("sh").args(["-c", &script]).stdout(socket).status().unwrap().success());
+    };
+    // The pause ends just after the idle timeout, and a PING waits in the socket.
+    pause(&client, "sleep 2; printf p; sleep 3.2");
+    assert_eq!(client.bytes(1), [0x80]);
+    // A paused machine receives nothing. Its clients are heard again only afterwards.
+    let mut newcomer = Client::connect(rig.tcp);
+    rig.until(|| rig.metrics.conns.get() == 2);
+    pause(&client, "sleep 7");
+    client.send(&[0x70]);
+    newcomer.send(&connect_frame("ben"));
+    assert_eq!(client.bytes(1), [0x80]);
+    rig.accept(&rig.login());
+    // The timeouts still apply after the pause.
+    assert!(client.rest().is_empty());
+    assert_eq!(rig.closed_reason(), CloseReason::Idle);
+    drop(newcomer);
     rig.stop();
 }

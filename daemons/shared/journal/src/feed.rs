@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use wk_proto::cluster::v1 as pb;
@@ -15,13 +16,12 @@ use crate::following::{Parts, Place};
 use crate::letters::{self, Range};
 use crate::limits::{
     BACKLOG_AGE, COUNT_TIME, ENTRIES_MAX, HELD_BYTES_MAX, PASS_OVER_PART, READ_RETRY_PAUSE, READ_WAIT, RELIEVE_EVERY, SETTLED_WAIT,
-    STOP_GRACE,
 };
 use crate::queue::{Batch, Queue};
 use crate::seek;
 use crate::suspect::Requests;
 use crate::trial::{Next, Trial};
-use alone::Held;
+use alone::{Held, Retry};
 use refresh::Epoch;
 
 mod alone;
@@ -53,7 +53,9 @@ pub(crate) struct Feed {
     failing_since: Option<Instant>,
     /// Blocked channels. The oldest message of each failed in a batch of its own.
     held: Vec<Held>,
-    /// Number of rounds in which other messages were sent to test whether the consumer works.
+    /// Retries of blocked channels that are in flight.
+    retries: JoinSet<Option<Retry>>,
+    /// Number of rounds in which other messages were sent to test whether the consumer works, since it last took a message.
     rounds: usize,
     passed: Option<Passed>,
     /// Time at which messages were last skipped because a disk was short of space.
@@ -79,6 +81,7 @@ impl Feed {
             resume_at: None,
             failing_since: None,
             held: Vec::new(),
+            retries: JoinSet::new(),
             rounds: 0,
             passed: None,
             relieved_at: None,
@@ -91,6 +94,9 @@ impl Feed {
     pub(crate) async fn run(mut self) {
         self.tell();
         while !self.stop.is_cancelled() && !self.is_done() {
+            while let Some(retry) = self.retries.try_join_next() {
+                self.retried(retry).await;
+            }
             let is_ready = std::mem::take(&mut self.is_overdue) || self.queue.free() >= self.trial.size() || self.due().is_some();
             if self.resume_at.is_some() || !is_ready {
                 self.fill().await;
@@ -98,6 +104,9 @@ impl Feed {
             self.hand_over().await;
             self.skip_deleted();
             self.tell();
+        }
+        while let Some(retry) = self.retries.join_next().await {
+            self.retried(retry).await;
         }
         self.pending(-count(self.queue.messages()));
     }
@@ -109,22 +118,24 @@ impl Feed {
     /// Reads the journal until a batch is full, the batch interval has passed, a blocked message is due for a retry, or the process stops.
     /// During a backoff it reads until the backoff ends, to have other messages with which to test the consumer.
     async fn fill(&mut self) {
-        let paused = self.resume_at.take();
-        let mut batch_at = None;
+        let (mut paused, mut batch_at) = (None, None);
         while !self.stop.is_cancelled() && !self.is_done() {
+            // A retry that ends meanwhile may start a backoff.
+            paused = self.resume_at.take().or(paused);
             if self.queue.free() > 0 {
                 batch_at.get_or_insert_with(|| Instant::now() + self.parts.terms.pace.interval);
             }
-            let hand_over_at = paused.or_else(|| self.held.iter().map(|held| held.resume_at).chain(batch_at).min());
+            let hand_over_at = paused.or_else(|| self.retry_times().map(|(_, at)| at).chain(batch_at).min());
             let wait = hand_over_at.map_or(READ_WAIT, |at: Instant| at.saturating_duration_since(Instant::now()));
             let full = self.queue.free() >= self.parts.terms.pace.messages;
             if wait.is_zero() || full && paused.is_none() {
                 return;
             }
             if full || self.queue.held_bytes() > HELD_BYTES_MAX || self.upto.is_some_and(|upto| self.after >= upto) {
-                return self.pause(wait).await;
+                self.unless_interrupted(sleep(wait)).await;
+            } else {
+                self.read(wait).await;
             }
-            self.read(wait).await;
             self.tell();
         }
     }
@@ -141,11 +152,9 @@ impl Feed {
             ..pb::JournalRequest::default()
         };
         let epoch = self.epoch.now(self.parts.journal());
+        let parts = Arc::clone(&self.parts);
         // Cancel-safe: an abandoned read has no effect.
-        let reply = tokio::select! {
-            () = self.stop.cancelled() => return,
-            reply = self.parts.journal().read(request) => reply,
-        };
+        let Some(reply) = self.unless_interrupted(parts.journal().read(request)).await else { return };
         match reply {
             Ok(reply) => {
                 self.take(&reply, epoch);
@@ -202,7 +211,7 @@ impl Feed {
         let Some(batch) = self.queue.batch(self.trial.size(), self.parts.terms.pace.bytes) else { return };
         let last_s = batch.messages.last().map_or(0, |message| message.timestamp_s);
         let began = Instant::now();
-        let (outcome, Batch { places, has_other_lanes, .. }) = (self.offer(&batch).await, batch);
+        let (outcome, Batch { places, has_other_lanes, .. }) = (self.parts.offer(&batch, &self.stop).await, batch);
         match outcome {
             None => {}
             Some(Ok(())) => {
@@ -217,21 +226,12 @@ impl Feed {
 
     /// Records that the consumer has taken messages.
     fn took(&mut self, messages: usize, last_s: i64, upto: Option<u64>) {
-        (self.failing_since, self.passed) = (None, None);
+        (self.failing_since, self.passed, self.rounds) = (None, None, 0);
         self.trial.answers();
         self.place.taken += u64::try_from(messages).unwrap_or(0);
         self.place.last_s = last_s;
         self.pending(-count(messages));
         self.moved(upto);
-    }
-
-    /// Sends a batch. `None`: the process stopped first.
-    async fn offer(&self, batch: &Batch<'_>) -> Option<Result<(), (Failure, Requests)>> {
-        // Cancel-safe: the next run of the process sends an abandoned batch again.
-        tokio::select! {
-            taken = self.parts.offer(batch) => Some(taken),
-            () = async { self.stop.cancelled().await; sleep(STOP_GRACE).await } => None,
-        }
     }
 
     async fn failed(&mut self, messages: usize, failure: &Failure, requests: Requests) {
@@ -299,6 +299,7 @@ impl Feed {
                 self.after = upto;
                 self.passed = Some(passed);
                 self.held.clear();
+                self.retries = JoinSet::new();
                 self.trial.gone(usize::MAX);
                 self.moved(Some(upto));
                 true
@@ -309,6 +310,17 @@ impl Feed {
                 false
             }
         }
+    }
+
+    /// Runs `future`. `None`: it was dropped, because the process stops, or because a retry has ended and was handled.
+    async fn unless_interrupted<T>(&mut self, future: impl Future<Output = T>) -> Option<T> {
+        let retry = tokio::select! {
+            () = self.stop.cancelled() => return None,
+            output = future => return Some(output),
+            Some(retry) = self.retries.join_next() => retry,
+        };
+        self.retried(retry).await;
+        None
     }
 
     async fn pause(&self, time: Duration) {

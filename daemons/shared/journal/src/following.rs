@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use wk_rpc::CallError;
@@ -16,7 +16,7 @@ use crate::cursors::cursor;
 use crate::feed::Feed;
 use crate::followers::{Followers, Registered};
 use crate::journal::Journal;
-use crate::limits::COUNT_TIME;
+use crate::limits::{COUNT_TIME, STOP_GRACE};
 use crate::queue::Batch;
 use crate::seek;
 use crate::suspect::Requests;
@@ -96,6 +96,9 @@ pub(crate) struct Place {
     pub(crate) last_s: i64,
 }
 
+/// Result of a request. A failure includes request numbers that show whether other requests have succeeded.
+pub(crate) type Outcome = Result<(), (Failure, Requests)>;
+
 /// State that all feeds of a consumer share.
 pub(crate) struct Parts {
     pub(crate) followers: Followers,
@@ -119,8 +122,16 @@ impl Parts {
         Ok(usize::try_from(group).ok().and_then(|group| applied.get(group).copied()).unwrap_or(0))
     }
 
-    /// Sends a batch to the consumer. A failure includes request numbers that show whether other batches have succeeded.
-    pub(crate) async fn offer(&self, batch: &Batch<'_>) -> Result<(), (Failure, Requests)> {
+    /// Sends a batch to the consumer. `None`: the process stopped first.
+    pub(crate) async fn offer(&self, batch: &Batch<'_>, stop: &CancellationToken) -> Option<Outcome> {
+        // Cancel-safe: the next run of the process sends an abandoned batch again.
+        tokio::select! {
+            taken = self.send(batch) => Some(taken),
+            () = async { stop.cancelled().await; sleep(STOP_GRACE).await } => None,
+        }
+    }
+
+    async fn send(&self, batch: &Batch<'_>) -> Outcome {
         let newest = &self.taken[usize::from(batch.lane())];
         let (number, taken) = (self.begun.fetch_add(1, Ordering::Relaxed) + 1, newest.load(Ordering::Relaxed));
         match self.consumer.take(batch).await {

@@ -25,6 +25,11 @@ pub const ALONE_PAUSE_MAX: Duration = Duration::from_secs(300);
 pub const REFUSALS_ALONE: u32 = 5;
 /// Maximum number of blocked channels in a group. A further failure blocks the whole group.
 pub const HELD_MAX: usize = 64;
+/// Maximum number of blocked channels of a group whose retries are in flight together. The limit leaves connections for other channels.
+pub const RETRIES_MAX: usize = 4;
+/// Time that other channels wait for the result of a retry. So the two tries of an attempt usually follow each other directly, as
+/// [`crate::suspect`] expects.
+pub const RETRY_WAIT: Duration = Duration::from_millis(500);
 /// Maximum size of the messages in blocked channels of a group. Above it the whole group stops reading. Unit: bytes.
 pub const HELD_BYTES_MAX: usize = 4 << 20;
 /// First pause while a consumer is unavailable.

@@ -174,6 +174,12 @@ impl Queue {
         self.items.iter().position(|item| item.message.as_ref().is_some_and(|message| *message.channel == *channel))
     }
 
+    /// Identifies the message at a position: the index of its entry, and its sequence number. Unlike the position, this never changes.
+    pub(crate) fn identity(&self, at: usize) -> Option<(u64, u64)> {
+        let item = self.items.get(at)?;
+        Some((item.index, item.message.as_ref()?.seq))
+    }
+
     /// Returns the positions of up to `most` messages with which to test the consumer after a failure.
     /// Each is the oldest of a channel that is not held. Each `round` selects different channels.
     pub(crate) fn others(&self, lane: u8, most: usize, round: usize) -> Vec<usize> {

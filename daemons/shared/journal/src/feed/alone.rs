@@ -1,15 +1,19 @@
 //! Handles messages that *fail alone*, that is, in a batch of their own. Such a message blocks ("holds") its channel.
-//! It is retried until the consumer takes it, or until it counts as faulty ([`crate::suspect`]).
+//! It is retried until the consumer takes it, or until it counts as faulty ([`crate::suspect`]). Each retry has its own task, so that a slow one
+//! does not delay other channels.
 
 use std::sync::Arc;
 
-use tokio::time::Instant;
+use tokio::task::JoinError;
+use tokio::time::{Instant, sleep};
 use wk_proto::cluster::v1 as pb;
 
 use super::Feed;
 use crate::consumer::{Failure, Trouble};
+use crate::following::Outcome;
 use crate::letters;
-use crate::limits::{HELD_MAX, OTHERS_MAX, RETRY_MIN};
+use crate::limits::{HELD_MAX, OTHERS_MAX, RETRIES_MAX, RETRY_MIN, RETRY_WAIT};
+use crate::queue::Batch;
 use crate::suspect::{Requests, Suspect, Verdict};
 
 /// A blocked channel, whose oldest message failed alone.
@@ -19,14 +23,30 @@ pub(super) struct Held {
     lane: u8,
     suspect: Suspect,
     /// Time of the next retry.
-    pub(super) resume_at: Instant,
+    resume_at: Instant,
+    is_in_flight: bool,
+}
+
+/// A retry that has ended.
+pub(super) struct Retry {
+    channel: Arc<pb::ChannelRef>,
+    /// See [`crate::queue::Queue::identity`].
+    message: Option<(u64, u64)>,
+    last_s: i64,
+    outcome: Outcome,
 }
 
 impl Feed {
     /// Returns a held channel whose oldest message must be retried now.
     pub(super) fn due(&self) -> Option<usize> {
         let now = Instant::now();
-        self.held.iter().position(|held| held.resume_at <= now)
+        self.retry_times().find(|(_, at)| *at <= now).map(|(held, _)| held)
+    }
+
+    /// Held channels for which a retry can start, each with the time of this retry.
+    pub(super) fn retry_times(&self) -> impl Iterator<Item = (usize, Instant)> {
+        let can_start = |held: &Held| !held.is_in_flight && self.retries.len() < RETRIES_MAX;
+        self.held.iter().enumerate().filter(move |(_, held)| can_start(held)).map(|(at, held)| (at, held.resume_at))
     }
 
     /// Handles the failure of a single message. Usually only its channel is blocked.
@@ -40,7 +60,13 @@ impl Feed {
         self.queue.hold(&channel, true);
         self.trial.gone(1);
         let now = Instant::now();
-        self.held.push(Held { channel, lane, suspect: Suspect::new(self.parts.terms.patience.refusals, now), resume_at: now });
+        self.held.push(Held {
+            channel,
+            lane,
+            suspect: Suspect::new(self.parts.terms.patience.refusals, now),
+            resume_at: now,
+            is_in_flight: false,
+        });
         self.judge(self.held.len() - 1, failure, requests).await;
     }
 
@@ -51,16 +77,30 @@ impl Feed {
         if !self.refresh(place.as_slice()).await {
             return;
         }
-        let Some((place, batch)) = place.and_then(|place| Some((place, self.queue.single(place, true)?))) else { return self.let_go(at) };
-        let last_s = batch.messages.first().map_or(0, |message| message.timestamp_s);
-        let (failure, requests) = match self.offer(&batch).await {
-            None => return,
-            Some(Ok(())) => {
-                let upto = self.queue.taken(&[place]);
-                self.took(1, last_s, upto);
-                return self.let_go(at);
-            }
-            Some(Err(failed)) => failed,
+        let first = place.and_then(|place| Some((self.queue.identity(place), self.queue.single(place, true)?.messages.pop()?.clone())));
+        let (Some((identity, message)), Some(held)) = (first, self.held.get_mut(at)) else { return self.let_go(at) };
+        held.is_in_flight = true;
+        let (parts, stop, channel) = (Arc::clone(&self.parts), self.stop.clone(), Arc::clone(&held.channel));
+        self.retries.spawn(async move {
+            let outcome = parts.offer(&Batch { apart: true, ..Batch::of(std::slice::from_ref(&message)) }, &stop).await?;
+            Some(Retry { channel, message: identity, last_s: message.timestamp_s, outcome })
+        });
+        self.unless_interrupted(sleep(RETRY_WAIT)).await;
+    }
+
+    /// Handles the end of a retry. It has no result if the process stopped first.
+    pub(super) async fn retried(&mut self, retry: Result<Option<Retry>, JoinError>) {
+        let Ok(Some(Retry { channel, message, last_s, outcome })) = retry else { return };
+        let Some((at, held)) = self.held.iter_mut().enumerate().find(|(_, held)| held.channel == channel) else { return };
+        held.is_in_flight = false;
+        // The message may have been deleted meanwhile, or taken in a test of the consumer.
+        let Some(place) = self.queue.first_of(&channel).filter(|place| self.queue.identity(*place) == message) else {
+            return self.let_go(at);
+        };
+        let Err((failure, requests)) = outcome else {
+            let upto = self.queue.taken(&[place]);
+            self.took(1, last_s, upto);
+            return self.let_go(at);
         };
         self.report(1, &failure);
         if self.stop.is_cancelled() || self.is_too_old(&failure).await {
@@ -113,12 +153,11 @@ impl Feed {
             }
             let Some(batch) = self.queue.single(place, false) else { continue };
             let last_s = batch.messages.first().map_or(0, |message| message.timestamp_s);
-            match self.offer(&batch).await {
+            match self.parts.offer(&batch, &self.stop).await {
                 None => return false,
                 Some(Ok(())) => {
                     let upto = self.queue.taken(&[place]);
                     self.took(1, last_s, upto);
-                    self.rounds = 0;
                     return true;
                 }
                 Some(Err((failure, _))) if failure.trouble == Trouble::Away => return false,

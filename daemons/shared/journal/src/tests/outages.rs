@@ -22,6 +22,8 @@ enum Mood {
     Hangs,
     /// More than two messages at once are refused.
     Narrow,
+    /// No answer arrives in time for the first message. All others are accepted.
+    HangsOnFirst,
 }
 
 const MOODS: [Mood; 8] = [Mood::Works, Mood::Away, Mood::Breaks, Mood::Drops, Mood::Half, Mood::Refuses, Mood::Hangs, Mood::Narrow];
@@ -68,7 +70,7 @@ impl Consumer for Backend {
             Mood::Drops if number.is_multiple_of(2) => return fails(Trouble::Unclear),
             Mood::Refuses => return fails(Trouble::Refused),
             Mood::Half if number.is_multiple_of(2) => return fails(Trouble::Refused),
-            Mood::Hangs => {
+            Mood::Hangs | Mood::HangsOnFirst if matches!(mood, Mood::Hangs) || ids.contains(&1) => {
                 tokio::time::sleep(Duration::from_secs(30)).await;
                 return fails(Trouble::TooMuch);
             }
@@ -208,4 +210,27 @@ async fn with_no_refusals_allowed_none_is_ever_put_aside() {
     scope.stop.cancel();
     scope.tasks.close();
     scope.tasks.wait().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_retry_delays_only_its_own_channel() {
+    let mut field = Field::start(3, None).await;
+    *field.backend.mood.lock() = Mood::HangsOnFirst;
+    field.say(0);
+    // The first request times out.
+    tokio::time::sleep(Duration::from_secs(31)).await;
+    field.say(0);
+    for _ in 0..100 {
+        let began = Instant::now();
+        // This channel is in the same group.
+        field.say(2);
+        field.until_all_but(2).await;
+        assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
+        tokio::time::sleep(Duration::from_secs(3)).await;
+    }
+    assert!(field.backend.apart.lock().len() > 4 && !field.backend.heard().contains(&2), "the blocked channel keeps its order");
+    *field.backend.mood.lock() = Mood::Works;
+    field.until_all_but(0).await;
+    assert!(field.is_in_order());
+    field.end().await;
 }

@@ -4,7 +4,7 @@
 use wk_proto::cluster::v1 as pb;
 use wk_store::keys::{meta, prefix_end};
 use wk_store::{Batch, Cf, DataDb, Direction, Step, StoreError};
-use wk_types::Bucket;
+use wk_types::{Bucket, NodeId};
 
 use super::keys::{TABLE_COUNTS, bucket};
 use super::machine::Fault;
@@ -99,34 +99,57 @@ pub fn oldest(db: &DataDb, request: &pb::SpoolRequest) -> Result<pb::SpoolReply,
     if request.limit == 0 || request.limit > ROWS_MAX {
         return Err(Refusal::rejected("limit is out of range"));
     }
-    let (prefix, limit) = (line(&request.line)?, usize::try_from(request.limit).unwrap_or(0));
-    let from = match &request.after {
+    let limit = usize::try_from(request.limit).unwrap_or(0);
+    let mut reply = pb::SpoolReply::default();
+    for (name, bytes) in lines(db, request)? {
+        reply.bytes += bytes;
+        read(db, &name, request.after.as_ref(), limit, &mut reply.rows)?;
+    }
+    reply.rows.sort_by_key(|row| row.key.as_ref().map(|key| (key.time_ms, key.number)));
+    let mut bytes = 0;
+    let fits = |row: &&pb::SpoolRow| {
+        bytes += row.value.len();
+        bytes <= ANSWER_BYTES_MAX
+    };
+    let count = reply.rows.iter().take(limit).take_while(fits).count().max(1);
+    reply.more = reply.rows.len() > count;
+    reply.rows.truncate(count);
+    Ok(reply)
+}
+
+/// Names and sizes of the requested lines that have rows. All possible node ids are tried, because a line may belong to a node that was removed, or
+/// to the cluster from which a backup was made.
+fn lines(db: &DataDb, request: &pb::SpoolRequest) -> Result<Vec<(String, u64)>, Refusal> {
+    line(&request.line)?;
+    let names: Vec<String> = match request.line.rsplit_once('/').filter(|_| request.all_nodes) {
+        Some((stem, _)) => NodeId::all().map(|node| format!("{stem}/{node}")).collect(),
+        None => vec![request.line.clone()],
+    };
+    let sizes = db.multi_get(Cf::Meta, &names.iter().map(|name| counter(name)).collect::<Vec<_>>())?;
+    let used = names.into_iter().zip(sizes).filter_map(|(name, size)| Some(decode_number(&size?).map(|bytes| (name, bytes))));
+    Ok(used.collect::<Result<_, _>>()?)
+}
+
+/// Adds the oldest rows of a line to `rows`: as many as fit into an answer, and one more.
+fn read(db: &DataDb, name: &str, after: Option<&pb::SpoolKey>, limit: usize, rows: &mut Vec<pb::SpoolRow>) -> Result<(), Refusal> {
+    let prefix = line(name)?;
+    let from = match after {
         Some(after) => [prefix.as_slice(), &after.time_ms.to_be_bytes(), &after.number.to_be_bytes(), &[0]].concat(),
         None => prefix.clone(),
     };
-    let mut reply = pb::SpoolReply::default();
-    let mut bytes = 0;
-    let mut fault = Ok(());
+    let (mut count, mut bytes, mut fault) = (0, 0, Ok(()));
     db.visit(Cf::Meta, &from, &prefix_end(&prefix), Direction::Forward, |key, value| {
-        bytes += value.len();
-        reply.more = !reply.rows.is_empty() && (reply.rows.len() == limit || bytes > ANSWER_BYTES_MAX);
-        if reply.more {
+        let Some((time_ms, number)) = key.split_last_chunk::<8>().and_then(|(rest, number)| Some((*rest.last_chunk::<8>()?, *number)))
+        else {
+            fault = Err(StoreError::Shape { what: "spool key" });
             return false;
-        }
-        let place = key.split_last_chunk::<8>().and_then(|(rest, number)| Some((*rest.last_chunk::<8>()?, *number)));
-        match place {
-            Some((time_ms, number)) => {
-                let (time_ms, number) = (u64::from_be_bytes(time_ms), u64::from_be_bytes(number));
-                let key = Some(pb::SpoolKey { line: request.line.clone(), time_ms, number });
-                reply.rows.push(pb::SpoolRow { key, value: value.to_vec() });
-            }
-            None => fault = Err(StoreError::Shape { what: "spool key" }),
-        }
-        fault.is_ok()
+        };
+        let key = pb::SpoolKey { line: name.to_owned(), time_ms: u64::from_be_bytes(time_ms), number: u64::from_be_bytes(number) };
+        rows.push(pb::SpoolRow { key: Some(key), value: value.to_vec() });
+        (count, bytes) = (count + 1, bytes + value.len());
+        count <= limit && bytes <= ANSWER_BYTES_MAX
     })?;
-    fault?;
-    reply.bytes = db.get(Cf::Meta, counter(&request.line))?.map_or(Ok(0), |value| decode_number(&value))?;
-    Ok(reply)
+    Ok(fault?)
 }
 
 #[cfg(test)]
@@ -153,7 +176,7 @@ mod tests {
             pb::SpoolRow { key, value: vec![1; len] }
         };
         let read_after = |after: Option<pb::SpoolKey>, limit| {
-            let reply = oldest(&db, &pb::SpoolRequest { line: "a/b".into(), limit, after }).expect("an answer");
+            let reply = oldest(&db, &pb::SpoolRequest { line: "a/b".into(), limit, after, all_nodes: false }).expect("an answer");
             (reply.rows.iter().map(|row| row.value.len()).collect::<Vec<_>>(), reply.bytes, reply.more)
         };
         let read = |limit| read_after(None, limit);
@@ -176,5 +199,25 @@ mod tests {
             db.write(&batch).expect("written");
             assert_eq!(read(9), left);
         }
+    }
+
+    #[test]
+    fn the_lines_of_all_nodes_are_merged() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let db = DataDb::open(dir.path(), &wk_store::Options::default()).expect("a database");
+        let mut overlay = Overlay::default();
+        let key = |line: &str, time_ms| pb::SpoolKey { line: line.into(), time_ms, number: 0 };
+        let keys = [key("e/x/1023", 1), key("e/x/1", 2), key("e/x/1023", 3), key("e/x/7", 4), key("e/y/7", 5)];
+        for key in &keys {
+            assert!(put(&mut overlay, &db, &pb::SpoolRow { key: Some(key.clone()), value: vec![1; 10] }).is_ok());
+        }
+        db.write(overlay.batch()).expect("written");
+        let read = |all_nodes, after, limit| {
+            let reply = oldest(&db, &pb::SpoolRequest { line: "e/x/7".into(), limit, after, all_nodes }).expect("an answer");
+            (reply.rows.into_iter().filter_map(|row| row.key).collect::<Vec<_>>(), reply.bytes, reply.more)
+        };
+        assert_eq!(read(true, None, 2), (keys[..2].to_vec(), 40, true));
+        assert_eq!(read(true, Some(keys[1].clone()), 2), (keys[2..4].to_vec(), 40, false));
+        assert_eq!(read(false, None, 2), (keys[3..4].to_vec(), 10, false));
     }
 }

@@ -291,7 +291,7 @@ async fn only_backends_that_were_behind_get_what_was_there_before() {
             let entries = client.journal(pb::JournalRequest { group: 0, after, limit: 1000, ..Default::default() }).await.entries;
             assert_eq!((after == 1, entries.is_empty()), (waits, !waits), "{consumer}");
         }
-        let spool = match client.call(Op::Spool(pb::SpoolRequest { line: line.into(), limit: 9, after: None })).await {
+        let spool = match client.call(Op::Spool(pb::SpoolRequest { line: line.into(), limit: 9, ..Default::default() })).await {
             Ok(ReplyResult::Spool(spool)) => spool,
             other => unreachable!("{other:?}"),
         };

@@ -2,8 +2,10 @@
 //! Workers write them while the api daemon is unavailable.
 //!
 //! A **line** is the queue for one endpoint, event and node: `default/msg.offline/1001`. Its rows keep the order in which they were written.
+//! A node writes only its own line, but reads those of all nodes, because an earlier serving node may have left rows.
 //! Format 1 of a row's value: the version, then the kind and the body of each item. Golden vector: `testdata/spool/v1`.
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -11,6 +13,7 @@ use parking_lot::Mutex;
 use wk_link::Kind;
 use wk_link::codec::{DecodeError, Reader, put_blob};
 use wk_proto::cluster::v1 as pb;
+use wk_proto::cluster::v1::command::Change;
 use wk_rpc::clock::unix_ms;
 use wk_rpc::{CallError, ClusterData};
 use wk_types::{Incarnation, NodeId};
@@ -42,12 +45,12 @@ pub struct Row {
     pub items: Result<Vec<Item>, DecodeError>,
 }
 
-/// Oldest rows of a line.
+/// Oldest rows of a spool.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Oldest {
     /// Rows in order.
     pub rows: Vec<Row>,
-    /// Size of the whole line. Unit: bytes.
+    /// Size of all rows. Unit: bytes.
     pub bytes: u64,
     /// True when there are newer rows.
     pub more: bool,
@@ -115,7 +118,7 @@ pub fn decode(value: &Bytes) -> Result<Vec<Item>, DecodeError> {
     Ok(items)
 }
 
-/// Reads and writes one line.
+/// Writes the line of this node, and reads the lines of all nodes.
 #[derive(Debug)]
 pub struct Spool {
     cluster: ClusterData,
@@ -125,13 +128,15 @@ pub struct Spool {
     written: AtomicU64,
     /// Time of the newest row. It keeps the order when the clock is set back.
     newest_ms: Mutex<u64>,
+    /// Lines of the rows of other nodes that were read and are not removed yet.
+    foreign: Mutex<HashMap<Place, String>>,
 }
 
 impl Spool {
     /// Creates the line for an event of a node and an endpoint. `incarnation` is that of this process.
     pub fn new(cluster: ClusterData, endpoint: &str, event: &str, node: NodeId, incarnation: Incarnation) -> Self {
         let (line, writer) = (format!("{endpoint}/{event}/{node}"), incarnation << 32);
-        Self { cluster, line, writer, written: AtomicU64::new(0), newest_ms: Mutex::default() }
+        Self { cluster, line, writer, written: AtomicU64::new(0), newest_ms: Mutex::default(), foreign: Mutex::default() }
     }
 
     /// Ensures that new rows sort after a row that another process wrote at `time_ms`.
@@ -155,7 +160,10 @@ impl Spool {
                 let place = self.next();
                 bytes += value.len();
                 places.push(place);
-                commands.push(self.command(pb::command::Change::Spool(pb::SpoolRow { key: Some(self.key(place)), value })));
+                commands.push(pb::Command {
+                    routing_id: self.line.clone(),
+                    change: Some(Change::Spool(pb::SpoolRow { key: Some(self.key(place)), value })),
+                });
             }
             if let Err(err) = self.cluster.propose(commands).await {
                 if err.code() != pb::Code::UnknownOutcome {
@@ -180,12 +188,16 @@ impl Spool {
     /// # Errors
     /// [`CallError`].
     pub async fn after(&self, after: Option<Place>, limit: u32) -> Result<Oldest, CallError> {
-        let request = pb::SpoolRequest { line: self.line.clone(), limit, after: after.map(|place| self.key(place)) };
+        let request = pb::SpoolRequest { line: self.line.clone(), limit, after: after.map(|place| self.key(place)), all_nodes: true };
         let reply = self.cluster.spool(request).await?;
         let row = |row: pb::SpoolRow| {
             let key = row.key.unwrap_or_default();
             let bytes = u64::try_from(row.value.len()).unwrap_or(0);
-            Row { place: (key.time_ms, key.number), bytes, items: decode(&row.value.into()) }
+            let place = (key.time_ms, key.number);
+            if key.line != self.line {
+                self.foreign.lock().insert(place, key.line);
+            }
+            Row { place, bytes, items: decode(&row.value.into()) }
         };
         // UNTIL 0.4: a cluster daemon of an earlier release always begins with the oldest row.
         let rows = reply.rows.into_iter().map(row).filter(|row| after.is_none_or(|after| row.place > after));
@@ -197,8 +209,14 @@ impl Spool {
     /// # Errors
     /// [`CallError`].
     pub async fn remove(&self, places: &[Place]) -> Result<(), CallError> {
-        let commands = places.iter().map(|place| self.command(pb::command::Change::Unspool(self.key(*place))));
-        self.cluster.propose(commands.collect()).await.map(drop)
+        let command = |place: &Place| {
+            let line = self.foreign.lock().get(place).unwrap_or(&self.line).clone();
+            pb::Command { routing_id: line.clone(), change: Some(Change::Unspool(pb::SpoolKey { line, ..self.key(*place) })) }
+        };
+        self.cluster.propose(places.iter().map(command).collect()).await?;
+        let mut foreign = self.foreign.lock();
+        places.iter().for_each(|place| drop(foreign.remove(place)));
+        Ok(())
     }
 
     /// Removes all rows.
@@ -223,10 +241,6 @@ impl Spool {
 
     fn key(&self, (time_ms, number): Place) -> pb::SpoolKey {
         pb::SpoolKey { line: self.line.clone(), time_ms, number }
-    }
-
-    fn command(&self, change: pb::command::Change) -> pb::Command {
-        pb::Command { routing_id: self.line.clone(), change: Some(change) }
     }
 }
 

@@ -1,15 +1,17 @@
 //! Removes the stored data of endpoints that are no longer configured, and of events that no endpoint wants. To find them, the names of the endpoints
-//! are saved in the cluster.
+//! are saved in the cluster, in a row of the serving node. The next serving node replaces this row with its own.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use wk_business::config::Endpoint;
 use wk_config::events::{DEFAULT_ENDPOINT, MSG_OFFLINE, USER_ONLINE_STATUS};
 use wk_journal::Followers;
 use wk_journal::spool::Spool;
 use wk_proto::cluster::v1 as pb;
+use wk_proto::cluster::v1::command::Change;
 use wk_rpc::backoff::Backoff;
 use wk_rpc::{CallError, ClusterData};
+use wk_types::NodeId;
 
 use super::notices::Me;
 use super::{consumer, replay};
@@ -44,13 +46,16 @@ async fn forget_others(
     names: &BTreeSet<String>,
     unwanted: &[(&str, &str)],
 ) -> Result<(), CallError> {
-    let key = pb::RowKey { table: pb::Table::System.into(), id: format!("webhooks/{}", me.node), sub: 0 };
-    let answers = cluster.lookup(vec![pb::Query { of: Some(pb::query::Of::Row(key.clone())) }]).await?;
-    let answer = answers.into_iter().next().unwrap_or_default();
-    if let Some(error) = answer.error {
-        return Err(error.into());
+    let key = |node: NodeId| pb::RowKey { table: pb::Table::System.into(), id: format!("webhooks/{node}"), sub: 0 };
+    let answers = cluster.lookup(NodeId::all().map(|node| pb::Query { of: Some(pb::query::Of::Row(key(node))) }).collect()).await?;
+    let mut saved = BTreeMap::new();
+    for (node, answer) in NodeId::all().zip(answers) {
+        if let Some(error) = answer.error {
+            return Err(error.into());
+        }
+        saved.extend(answer.value.map(|value| (node, read(&value))));
     }
-    let known = read(&answer.value.unwrap_or_default());
+    let known: BTreeSet<String> = saved.values().flatten().cloned().collect();
     for name in known.difference(names) {
         followers.remove(&consumer(name)).await?;
         followers.remove(&replay(name)).await?;
@@ -62,12 +67,15 @@ async fn forget_others(
     for (endpoint, event) in unwanted {
         Spool::new(cluster.clone(), endpoint, event, me.node, me.incarnation).clear().await?;
     }
-    if known == *names {
-        return Ok(());
+    let command = |node, change| pb::Command { routing_id: key(node).id, change: Some(change) };
+    if saved.remove(&me.node).unwrap_or_default() != *names {
+        let value = names.iter().map(String::as_str).collect::<Vec<_>>().join("\n").into_bytes();
+        cluster.propose(vec![command(me.node, Change::Put(pb::PutRow { key: Some(key(me.node)), value }))]).await?;
     }
-    let value = names.iter().map(String::as_str).collect::<Vec<_>>().join("\n").into_bytes();
-    let change = pb::command::Change::Put(pb::PutRow { key: Some(key.clone()), value });
-    cluster.propose(vec![pb::Command { routing_id: key.id, change: Some(change) }]).await.map(drop)
+    for node in saved.into_keys() {
+        cluster.propose(vec![command(node, Change::Delete(key(node)))]).await?;
+    }
+    Ok(())
 }
 
 fn read(value: &[u8]) -> BTreeSet<String> {

@@ -3,12 +3,17 @@
 //! Only messages without a client number have an index row by id. The others are found by a binary search, because ids and sequence numbers both grow
 //! with time. Only messages that were in flight together may be out of order. Ids are compared only with other ids, because the clock may have been
 //! wrong when they were created (`docs/cluster.md` §6).
+//!
+//! If the clocks of the nodes differed, the ids of a channel are not in order, but those of each node are. So a second search for the missing ids
+//! compares each of them only with ids of the same node.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
 
 use wk_link::codec::Reader;
 use wk_store::{Cf, Direction, StoreError, keys};
+use wk_types::NodeId;
+use wk_types::message_ids::node_of;
 
 use super::log::{ID_TIME_SHIFT, Log, id_second, shape};
 use crate::channel::rows::decode_place;
@@ -45,6 +50,8 @@ pub(super) struct Wanted {
     missing: usize,
     /// Id and sequence number of each message that was found.
     found: Vec<(i64, u64)>,
+    /// If set, messages with ids of other nodes are ignored.
+    node: Option<NodeId>,
 }
 
 impl Wanted {
@@ -57,7 +64,7 @@ impl Wanted {
                 _ => apart.push((range, 0)),
             }
         }
-        Self { ranges: apart, passed: 0, missing: 0, found: Vec::new() }
+        Self { ranges: apart, passed: 0, missing: 0, found: Vec::new(), node: None }
     }
 
     /// First id of the first range that the scan has not passed yet.
@@ -69,6 +76,16 @@ impl Wanted {
     fn missing(&self) -> Option<i64> {
         let passed = self.ranges.iter().take(self.passed);
         passed.filter(|(_, messages)| *messages == 0).map(|(range, _)| *range.start()).next()
+    }
+
+    /// Divides the ranges in which no message was found by the node that has created their ids.
+    fn missing_by_node(&self) -> impl Iterator<Item = Self> + use<> {
+        let mut nodes: BTreeMap<NodeId, Vec<RangeInclusive<i64>>> = BTreeMap::new();
+        for (range, _) in self.ranges.iter().filter(|(_, messages)| *messages == 0) {
+            // The range of a rounded id may begin just below the first id of its node.
+            nodes.entry(node_of(*range.end())).or_default().push(range.clone());
+        }
+        nodes.into_iter().map(|(node, ranges)| Self { node: Some(node), ..Self::new(ranges) })
     }
 
     /// Compares the next message of the log.
@@ -116,21 +133,32 @@ impl Log<'_> {
             }
         }
         let mut wanted = Wanted::new(rest);
-        looked.is_cut = !self.walk(&mut wanted, rows, true)?;
+        looked.is_cut = !(self.walk(&mut wanted, &mut { rows }, true)? & self.walk_by_node(&mut wanted, rows)?);
         looked.found.extend(wanted.found);
         Ok(looked)
     }
 
-    /// Finds messages whose ids are in these ranges, and returns ids and sequence numbers. Messages far from their expected position are not found.
+    /// Finds messages whose ids are in these ranges, and returns ids and sequence numbers. Messages that were in flight for long are not found.
     pub(super) fn in_ranges(&self, ranges: Vec<RangeInclusive<i64>>, rows: usize) -> Result<Vec<(i64, u64)>, StoreError> {
         let mut wanted = Wanted::new(ranges);
-        self.walk(&mut wanted, rows, false)?;
+        self.walk(&mut wanted, &mut { rows }, false)?;
+        self.walk_by_node(&mut wanted, rows)?;
         Ok(wanted.found)
     }
 
-    /// Whether a message with this id may be in the channel, according to the channel's row.
+    /// Like [`Self::in_ranges`], but assumes that the clocks of all nodes agreed. Most channels then need no read at all.
+    pub(super) fn in_range_quickly(&self, range: RangeInclusive<i64>, rows: usize) -> Result<Vec<(i64, u64)>, StoreError> {
+        if !self.may_have(*range.end()) {
+            return Ok(Vec::new());
+        }
+        let mut wanted = Wanted::new(vec![range]);
+        self.walk(&mut wanted, &mut { rows }, false)?;
+        Ok(wanted.found)
+    }
+
+    /// Whether a message with this id may be in the channel, according to the channel's row, if the clocks of all nodes agreed.
     pub(super) fn may_have(&self, id: i64) -> bool {
-        // A message is stored after its id was created. A wrong clock can only make ids too new.
+        // A message is stored after its id was created. A clock that was set back can only make ids too new.
         self.row.last_message_id >= id.saturating_sub(SPREAD) && i64::from(self.row.first_s) <= id_second(id.saturating_add(SPREAD))
     }
 
@@ -162,6 +190,27 @@ impl Log<'_> {
         self.first_where(|row| Ok(id_of(row)? >= id))
     }
 
+    /// Like [`Self::place`], but compares only ids of one node, so it has to read past the messages of the others. It begins at the end of the log
+    /// with growing steps, so that a recent message is found even if its node rarely writes to the channel.
+    fn place_of_node(&self, id: i64, node: NodeId, left: &mut usize) -> Result<u64, StoreError> {
+        let (mut low, mut high, mut step) = (self.row.first_seq, self.row.last_seq + 1, BESIDE);
+        while low < high && *left > 0 {
+            let from = high.saturating_sub(step).max(low + (high - low) / 2);
+            let mut earlier = None;
+            self.scan(from, left, |other, seq| {
+                let is_of_node = node_of(other) == node;
+                earlier = (is_of_node && other < id).then_some(seq);
+                !is_of_node && seq + 1 < high
+            })?;
+            match earlier {
+                Some(seq) => low = seq + 1,
+                None => high = from,
+            }
+            step = step.saturating_mul(2);
+        }
+        Ok(low)
+    }
+
     /// Finds a message near the expected position of its id.
     fn beside(&self, id: i64) -> Result<Option<u64>, StoreError> {
         let place = self.place(id)?;
@@ -183,23 +232,32 @@ impl Log<'_> {
     }
 
     /// Searches the parts of the log where the wanted ids are expected. If `late` is set, a second scan looks for the ids that are still missing,
-    /// because a message may have been in flight for hours. Returns false if the limit of `rows` was reached.
-    fn walk(&self, wanted: &mut Wanted, rows: usize, late: bool) -> Result<bool, StoreError> {
-        let (mut from, mut left) = (self.row.first_seq, rows);
+    /// because a message may have been in flight for hours. Returns false if no rows are `left`.
+    fn walk(&self, wanted: &mut Wanted, left: &mut usize, late: bool) -> Result<bool, StoreError> {
+        let mut from = self.row.first_seq;
         while let Some(next) = wanted.next() {
-            from = from.max(self.place(next.saturating_sub(SPREAD))?);
+            let earliest = next.saturating_sub(SPREAD);
+            from = from.max(wanted.node.map_or_else(|| self.place(earliest), |node| self.place_of_node(earliest, node, left))?);
             let is_near = |wanted: &Wanted, id| wanted.next().is_some_and(|next| next.saturating_sub(SPREAD) <= id);
-            let Some(last) = self.compare(wanted, from, &mut left, is_near)? else { break };
+            let Some(last) = self.compare(wanted, from, left, is_near)? else { break };
             from = last + 1;
         }
         if late && let Some(first) = wanted.missing() {
-            self.compare(wanted, self.place(first)?, &mut left, |wanted, _| wanted.missing > 0)?;
+            self.compare(wanted, self.place(first)?, left, |wanted, _| wanted.missing > 0)?;
         }
-        Ok(left > 0)
+        Ok(*left > 0)
     }
 
-    /// Compares messages from `from` on, while `more` returns true and `left` is not 0. Returns the last sequence number. `None`: there was no
-    /// message.
+    /// Searches again for the ranges in which no message was found, among the ids of their nodes. Returns false if the limit of `rows` was reached.
+    fn walk_by_node(&self, wanted: &mut Wanted, mut rows: usize) -> Result<bool, StoreError> {
+        for mut of_node in wanted.missing_by_node() {
+            self.walk(&mut of_node, &mut rows, false)?;
+            wanted.found.append(&mut of_node.found);
+        }
+        Ok(rows > 0)
+    }
+
+    /// Compares messages from `from` on, while `more` returns true. Returns the last sequence number. `None`: there was no message.
     fn compare(
         &self,
         wanted: &mut Wanted,
@@ -207,16 +265,27 @@ impl Log<'_> {
         left: &mut usize,
         more: impl Fn(&Wanted, i64) -> bool,
     ) -> Result<Option<u64>, StoreError> {
-        let (mut last, mut fault) = (None, Ok(()));
+        let mut last = None;
+        self.scan(from, left, |id, seq| {
+            last = Some(seq);
+            wanted.node.is_some_and(|node| node != node_of(id)) || {
+                wanted.offer(id, seq);
+                more(wanted, id)
+            }
+        })?;
+        Ok(last)
+    }
+
+    /// Passes id and sequence number of the messages from `from` on to `each`, while it returns true and `left` is not 0.
+    fn scan(&self, from: u64, left: &mut usize, mut each: impl FnMut(i64, u64) -> bool) -> Result<(), StoreError> {
+        let mut fault = Ok(());
         if *left > 0 {
             self.visit(from, Direction::Forward, |seq, row| {
-                let Ok(id) = id_of(row).map_err(|error| fault = Err(error)) else { return false };
-                wanted.offer(id, seq);
-                (last, *left) = (Some(seq), *left - 1);
-                *left > 0 && more(wanted, id)
+                *left -= 1;
+                id_of(row).map_err(|error| fault = Err(error)).is_ok_and(|id| each(id, seq)) && *left > 0
             })?;
         }
-        fault.map(|()| last)
+        fault
     }
 }
 

@@ -110,19 +110,28 @@ impl<'a> Search<'a> {
 
     /// Finds messages by id, in one channel, or in all channels within the time limit.
     fn by_id(&self) -> Result<pb::SearchReply, Refusal> {
+        let reply = self.by_id_assuming(true)?;
+        if self.request.channel.is_some() || !reply.messages.is_empty() || reply.next.is_some() {
+            return Ok(reply);
+        }
+        // This search is much slower. It gets only the remaining time, so that an unknown id does not make the caller read all messages.
+        Ok(pb::SearchReply { next: None, ..self.by_id_assuming(false)? })
+    }
+
+    /// Searches once. `equal_clocks`: a search in all channels assumes that the clocks of all nodes agreed.
+    fn by_id_assuming(&self, equal_clocks: bool) -> Result<pb::SearchReply, Refusal> {
         let asked = self.request.ids.unwrap_or(pb::IdRange { first: self.request.message_id, last: self.request.message_id });
         let (one, limit) = (asked.first == asked.last, usize::try_from(self.request.limit).unwrap_or(usize::MAX));
         let (mut found, mut bytes) = (BTreeMap::new(), 0);
         let after = self.request.from.as_ref().and_then(|place| place.channel.as_ref());
         let left = self.logs_behind(after, |log, channel| {
-            let seqs: Vec<u64> = if self.request.channel.is_some() && one {
-                log.by_ids(&[asked.first], COMPARED_MAX)?.found.into_values().collect()
-            } else if log.may_have(asked.last) {
-                log.in_ranges(vec![asked.first..=asked.last], COMPARED_MAX)?.into_iter().map(|(_, seq)| seq).collect()
-            } else {
-                Vec::new()
+            let range = asked.first..=asked.last;
+            let places = match self.request.channel {
+                Some(_) if one => log.by_ids(&[asked.first], COMPARED_MAX)?.found.into_iter().collect(),
+                None if equal_clocks => log.in_range_quickly(range, COMPARED_MAX)?,
+                _ => log.in_ranges(vec![range], COMPARED_MAX)?,
             };
-            for seq in seqs {
+            for (_, seq) in places {
                 if let Some(row) = log.get(seq)?.filter(|(_, row)| self.fits(row)) {
                     bytes += row.1.len();
                     found.insert(at(&log, &row)?, (channel.clone(), row));

@@ -40,6 +40,11 @@ pub const fn time_ms(id: MessageId) -> i64 {
     (id >> TIME_SHIFT) + EPOCH_MS.cast_signed()
 }
 
+/// Node that has created an id.
+pub fn node_of(id: MessageId) -> NodeId {
+    NodeId(u16::try_from(id >> NODE_SHIFT & 0x3ff).unwrap_or(0))
+}
+
 /// Returns the first id that a lane of a node has for the time `time_ms`, in ms since 1970. The time is clamped to the range that ids can represent.
 pub fn first_id(time_ms: i64, node: NodeId, lane: usize) -> MessageId {
     let ms = time_ms.saturating_sub_unsigned(EPOCH_MS).clamp(0, SPAN_MS.cast_signed() - 1);

@@ -2,6 +2,7 @@ use bytes::BytesMut;
 use wk_link::record::{Message, encode_row};
 use wk_store::{Batch, ChannelNumber, DataDb, Options};
 use wk_types::Bucket;
+use wk_types::message_ids::first_id;
 
 use super::*;
 use crate::channel::rows::ChanRow;
@@ -98,4 +99,30 @@ fn ranges_are_joined_and_counted_once() {
     assert_eq!((wanted.found.clone(), wanted.next(), wanted.missing()), (vec![(2, 1), (9, 3), (8, 4)], None, Some(20)));
     wanted.offer(20, 6);
     assert_eq!((wanted.found.last(), wanted.missing), (Some(&(20, 6)), 0));
+}
+
+#[test]
+fn ids_of_nodes_with_different_clocks_are_found() {
+    // Three nodes take turns: one is a day behind, and one is five minutes ahead from message 1,000 on. A fourth writes only twice, a year ahead.
+    let id = |n: i64| {
+        let (node, ahead_s) = match n % 3 {
+            _ if n == 700 || n == 2_990 => (4, 365 * 86_400),
+            0 => (1, 0),
+            1 => (2, -86_400),
+            _ => (3, if n < 1_000 { 0 } else { 300 }),
+        };
+        first_id(1_800_000_000_000 + (n + ahead_s) * 1_000, NodeId(node), 0)
+    };
+    let ids: Vec<i64> = (1..=3_000).map(id).collect();
+    let wanted: Vec<Option<u64>> = (1..=3_000).map(Some).collect();
+    with_log(&ids, |log| {
+        let all = log.by_ids(&ids, COMPARED_MAX).unwrap();
+        assert_eq!(ids.iter().map(|id| all.found.get(id).copied()).collect::<Vec<_>>(), wanted);
+        for at in (0..3_000).step_by(41).chain([699, 2_989, 2_999]) {
+            check(&log, &ids[at..=at], &wanted[at..=at]);
+            assert_eq!(log.in_ranges(vec![ids[at] - 128..=ids[at] + 128], COMPARED_MAX).unwrap(), [(ids[at], at as u64 + 1)]);
+        }
+        check(&log, &[ids[5] + 1, ids[699] + 1], &[None, None]);
+        assert_eq!(log.by_ids(&ids[2_989..2_990], 500).unwrap().found.len(), 1, "a recent message needs no scan of the whole log");
+    });
 }

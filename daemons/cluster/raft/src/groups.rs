@@ -10,6 +10,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use openraft::{Config, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
+use wk_store::limits::PURGE_STEPS_BYTES_MAX;
 use wk_store::{GroupId, LogBackend, LogWriter, Staged, StoreError};
 use wk_types::NodeId;
 
@@ -356,7 +357,9 @@ impl Groups {
         let cuts = marks.iter().filter_map(|(group, _)| group.cut(&*self.shared.network)).collect();
         let purges =
             purge::within(cuts, self.shared.options.log_budget_bytes).into_iter().filter_map(|(id, upto)| Some((self.get(id)?, upto)));
+        let share = PURGE_STEPS_BYTES_MAX / marks.len().max(1) as u64;
         let purges = purges.map(|(group, upto)| async move {
+            let step_entries = if group.inner.log.bytes_since(0) > share { 1 } else { step_entries };
             match group.purge(upto, step_entries).await {
                 Ok(()) => {}
                 // A stopped group is reported by `Group::has_failed`. If a group is slow, the next call purges it.

@@ -24,7 +24,7 @@ pub struct RaftOptions {
     pub proposal_bytes_in_flight_max: usize,
     /// Maximum size of one command. Unit: bytes.
     pub command_bytes_max: usize,
-    /// Minimum number of entries that one purge removes.
+    /// Minimum number of entries that one purge removes, unless the log is large.
     pub purge_step_entries: u64,
     /// Number of threads for groups. 1: groups run on the thread that opens them.
     pub threads: usize,

@@ -369,4 +369,33 @@ mod tests {
         set(&[("level0_stop_writes_trigger", "36"), ("level0_slowdown_writes_trigger", "20")]);
         assert!(!db.is_behind());
     }
+
+    #[test]
+    fn indexes_and_filters_stay_within_the_cache() {
+        let dir = tempfile::tempdir().unwrap();
+        let (options, key) = (Options::new(64 << 10), |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
+        let db = DataDb::open(dir.path(), &options).unwrap();
+        let mut batch = Batch::new();
+        (0..300_000).for_each(|number| batch.put(Cf::Meta, key(number), b"row"));
+        db.write(&batch).unwrap();
+        db.flush().unwrap();
+        for number in (0..300_000).step_by(499) {
+            // A row whose index or filter is not cached must not look absent.
+            assert!(!matches!(db.in_memory().get(Cf::Meta, key(number)), Ok(None)));
+            assert!(!matches!(db.in_memory().range(Cf::Meta, key(number), [0xff; 9], Direction::Forward, 1), Ok(rows) if rows.is_empty()));
+            assert!(db.get(Cf::Meta, key(number)).unwrap().is_some());
+        }
+        let outside = db.inner.db.property_int_value_cf(db.family(Cf::Meta), "rocksdb.estimate-table-readers-mem").unwrap().unwrap();
+        let used = outside + options.cache.get_usage() as u64;
+        assert!(used < 128 << 10, "{used} bytes are used, and the filter alone has 375,000");
+    }
+
+    #[test]
+    fn the_manifest_has_a_size_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let _db = DataDb::open(dir.path(), &Options::default()).unwrap();
+        let files = std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().path());
+        let options = files.filter(|path| path.to_string_lossy().contains("/OPTIONS-")).max().unwrap();
+        assert!(std::fs::read_to_string(options).unwrap().contains("max_manifest_file_size=4194304"));
+    }
 }

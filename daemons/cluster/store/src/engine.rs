@@ -3,13 +3,16 @@
 use std::fs::DirEntry;
 use std::path::Path;
 
-use rocksdb::{BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, Options as DbOptions, SliceTransform};
+use rocksdb::{
+    BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, ColumnFamilyDescriptor, DBCompressionType,
+    Options as DbOptions, SliceTransform,
+};
 
 use crate::cf::Cf;
 use crate::garbage::Garbage;
 use crate::limits::{
-    DATA_WRITE_BUFFER_BYTES, DATA_WRITE_BUFFERS, FILES_PER_OPENING_THREAD, OPENING_THREADS_MAX, RAFT_CACHE_BYTES, RAFT_WAL_BYTES_MAX,
-    RAFT_WRITE_BUFFER_BYTES, RAFT_WRITE_BUFFERS,
+    DATA_WRITE_BUFFER_BYTES, DATA_WRITE_BUFFERS, FILES_PER_OPENING_THREAD, MANIFEST_BYTES_MAX, OPENING_THREADS_MAX, RAFT_CACHE_BYTES,
+    RAFT_WAL_BYTES_MAX, RAFT_WRITE_BUFFER_BYTES, RAFT_WRITE_BUFFERS,
 };
 use crate::options::Options;
 
@@ -51,6 +54,7 @@ fn common(options: &Options, path: &Path) -> DbOptions {
     db.set_write_buffer_manager(&options.buffers);
     db.set_keep_log_file_num(4);
     db.set_max_log_file_size(8 << 20);
+    db.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
     db.set_stats_dump_period_sec(0);
     db.set_stats_persist_period_sec(0);
     db.set_bytes_per_sync(1 << 20);
@@ -118,8 +122,7 @@ fn data_family(cf: Cf, options: &Options) -> DbOptions {
         family.set_bottommost_compression_options(ZSTD_WINDOW_BITS, ZSTD_LEVEL, 0, 0, true);
     }
     family.set_level_compaction_dynamic_level_bytes(true);
-    let mut table = BlockBasedOptions::default();
-    table.set_block_cache(&options.cache);
+    let mut table = data_table(options);
     if matches!(cf, Cf::Chan | Cf::Idx | Cf::Meta) {
         table.set_bloom_filter(10.0, false);
     }
@@ -133,6 +136,20 @@ fn data_family(cf: Cf, options: &Options) -> DbOptions {
         family.set_prefix_extractor(SliceTransform::create_fixed_prefix(MSG_PREFIX_BYTES));
     }
     family
+}
+
+/// Options of table files whose index and filter count towards the block cache. Both are divided into small blocks, so a miss reads only one of them.
+fn data_table(options: &Options) -> BlockBasedOptions {
+    let mut table = BlockBasedOptions::default();
+    table.set_block_cache(&options.cache);
+    table.set_cache_index_and_filter_blocks(true);
+    table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    table.set_partition_filters(true);
+    table.set_top_level_index_pinning_tier(BlockBasedTablePinningTier::All);
+    // COMPAT: in files of 0.3 and earlier, index and filter are single blocks of up to megabytes. They stay in the cache until a compaction replaces
+    // the file, because reading them again for a lookup would be too slow.
+    table.set_unpartitioned_pinning_tier(BlockBasedTablePinningTier::All);
+    table
 }
 
 /// Length of the common prefix of rows that are usually written one after the other. Unit: bytes.

@@ -27,12 +27,20 @@ struct Shared {
     flushed: Mutex<Arc<FirstKept>>,
     /// Channels that were trimmed since the last flush.
     fresh: Mutex<Vec<((Bucket, ChannelNumber), u64)>>,
+    /// Has a further reference for each [`Garbage::freeze`] that is in effect.
+    frozen: Arc<()>,
 }
 
 impl Garbage {
     /// Records that messages of the channel below `first` were removed.
     pub(crate) fn below(&self, bucket: Bucket, channel: ChannelNumber, first: u64) {
         self.0.fresh.lock().push(((bucket, channel), first));
+    }
+
+    /// Keeps the index rows of messages that are trimmed from now on, until the result is dropped. Compaction filters ignore snapshots, so a reader
+    /// of a snapshot calls this before it takes the snapshot.
+    pub(crate) fn freeze(&self) -> impl Sized + use<> {
+        Arc::clone(&self.0.frozen)
     }
 
     /// Called when a flush begins. Returns the changes that it makes durable.
@@ -42,8 +50,8 @@ impl Garbage {
 
     /// Called when the flush has succeeded.
     pub(crate) fn flushed(&self, durable: Vec<((Bucket, ChannelNumber), u64)>) {
-        if durable.is_empty() {
-            return;
+        if durable.is_empty() || Arc::strong_count(&self.0.frozen) > 1 {
+            return self.not_flushed(durable);
         }
         let mut flushed = self.0.flushed.lock();
         // A running compaction keeps the state with which it began.
@@ -54,7 +62,7 @@ impl Garbage {
         }
     }
 
-    /// Called when the flush has failed.
+    /// Called when the flush has failed. The changes wait for the next one.
     pub(crate) fn not_flushed(&self, mut still_fresh: Vec<((Bucket, ChannelNumber), u64)>) {
         self.0.fresh.lock().append(&mut still_fresh);
     }

@@ -15,6 +15,8 @@ pub const WRITER_LAZY_MAX: Duration = Duration::from_secs(5);
 
 /// Minimum number of entries in one purge step: each step writes a range tombstone. Source: `docs/storage.md` §3.
 pub const PURGE_STEP_ENTRIES_MIN: u64 = 4_096;
+/// A log is also purged in smaller steps when it exceeds its share of this size. All groups have equal shares. Unit: bytes.
+pub const PURGE_STEPS_BYTES_MAX: u64 = 128 << 20;
 
 /// Size of a write buffer of `raftdb`. Purged entries are dropped there, before they reach a file. Unit: bytes. Source: `docs/storage.md` §4.
 pub const RAFT_WRITE_BUFFER_BYTES: usize = 128 << 20;
@@ -32,6 +34,9 @@ pub const WRITE_BUFFERS_BYTES: usize = 768 << 20;
 pub const RAFT_WAL_BYTES_MAX: u64 = 512 << 20;
 /// Size of the block cache of `raftdb`. Unit: bytes.
 pub const RAFT_CACHE_BYTES: usize = 32 << 20;
+/// Size at which the manifest of a database is rewritten. It grows with each flush and compaction, and each start reads it. RocksDB allows more if
+/// the list of the current files alone is a large part of this. Unit: bytes.
+pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
 /// Number of table files for each thread that opens them at start.
 pub const FILES_PER_OPENING_THREAD: usize = 32;
 /// Maximum number of threads that open table files. Source: default of RocksDB.

@@ -151,3 +151,24 @@ fn many_groups_start_fast_and_rest() {
         node.close().await;
     });
 }
+
+#[test]
+fn a_log_of_few_large_entries_is_purged() {
+    let dir = tempfile::tempdir().unwrap();
+    let id = GroupId(3);
+    block_on(async {
+        let node = Node::open(dir.path(), 1, Arc::new(wk_raft::NoNetwork), &RaftOptions::default());
+        // Each of 32 groups has a share of 4 MiB.
+        for id in (0..32).map(GroupId) {
+            node.groups.open(id, Rows::boxed(&node.data, id)).await.unwrap();
+        }
+        let group = node.groups.get(id).unwrap();
+        group.initialize(&[ME]).await.unwrap();
+        for is_over_share in [false, true] {
+            group.propose(vec![7; 3 << 20].into()).await.unwrap();
+            node.flush().await;
+            assert_eq!(group.status().purged.is_some(), is_over_share);
+        }
+        node.close().await;
+    });
+}

@@ -177,6 +177,7 @@ impl GroupRows {
         let GroupRanges { db, group, spans, .. } = &*self.place;
         db.fault(IoPoint::Read, StoreError::Read)?;
         let failed = |error: rocksdb::Error| StoreError::Read(error.into());
+        let _frozen = db.inner.garbage.freeze();
         let moment = db.inner.db.snapshot();
         let record = moment.get_cf(db.family(Cf::Sys), keys::sys(SysKind::Applied, *group)).map_err(failed)?;
         let mut out = BytesMut::with_capacity(2 * COPY_FRAME_BYTES);

@@ -205,3 +205,32 @@ fn a_mark_keeps_its_shape() {
     assert!(Mark::decode(&mark).is_some_and(|mark| mark.folder == b"copy-3.0" && mark.record == b"r"));
     assert!(Mark::decode(&mark[..9]).is_none() && Mark::decode(&[&mark[..], b"1"].concat()).is_none());
 }
+
+#[test]
+fn a_trim_during_a_copy_does_not_change_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let db = DataDb::open(folder.path(), &Options::default()).unwrap();
+    let (bucket, channel) = (Bucket::from_index(1).unwrap(), keys::ChannelNumber(1));
+    let index = keys::idx_client_no(bucket, channel, keys::ClientNo { number: 1, payload: 1 });
+    let mut batch = Batch::new();
+    // The message fills the first frame, so the index is read after that frame was sent.
+    batch.put(Cf::Msg, keys::msg(bucket, channel, 1), vec![1; COPY_FRAME_BYTES]);
+    batch.put(Cf::Idx, index, 1_u64.to_be_bytes());
+    db.write(&batch).unwrap();
+    let rows = GroupRows::new(&db, GROUP, [Cf::Msg, Cf::Idx].map(|cf| (cf, vec![0, 1], vec![0, 2])), vec![bucket]);
+    let compact = || {
+        db.flush().unwrap();
+        db.compact(Cf::Idx, &[0], &[1]);
+    };
+    let (before, mut sent) = (all(&rows).0, Vec::new());
+    rows.send(|frame| {
+        db.trimmed(bucket, channel, 2);
+        compact();
+        sent.extend_from_slice(&frame);
+        true
+    })
+    .unwrap();
+    assert!(sent == before, "the index row is missing");
+    compact();
+    assert_eq!(db.get(Cf::Idx, index).unwrap(), None, "it is dropped after the copy");
+}

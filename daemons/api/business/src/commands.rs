@@ -11,7 +11,7 @@ use wk_types::channel::CMD_SUFFIX;
 use wk_types::limits::ID_BYTES_MAX;
 
 use crate::access::{receives, unavailable};
-use crate::conversations::{NOT_READ, Turns, head_of, keyed, news, recent, rows};
+use crate::conversations::{NOT_READ, Rows, Turns, head_of, keyed, news, recent};
 use crate::dto::{CommandSync, CommandSyncAck, MessageResp, Status};
 use crate::error::{ApiError, internal};
 use crate::events::view::{fill, streams};
@@ -43,7 +43,7 @@ async fn sync_from(node: &dyn Node, turns: &Turns, request: CommandSync, only_ow
     let Ok(limit) = u64::try_from(request.limit) else { return Err(ApiError::text("limit不能为负数！")) };
     let limit = if limit == 0 { LIMIT_DEFAULT } else { limit.min(SYNC_LIMIT_MAX) };
     let _turn = turns.take(&request.uid).await;
-    let mut waiting = waiting(node, turns, &request.uid).await.map_err(|err| internal(NOT_READ, &err))?;
+    let mut waiting = waiting(node, &request.uid).await.map_err(|err| internal(NOT_READ, &err))?;
     if only_own {
         let channels: Vec<_> = waiting.iter().map(|(log, _)| ChannelKey::new(log.routing_id(), log.kind)).collect();
         let mut is_own = receives(node, &request.uid, &channels, false).await.map_err(unavailable(NOT_READ))?.into_iter();
@@ -84,7 +84,7 @@ async fn propose(node: &dyn Node, uid: String, change: Change) -> Result<(), Nod
 }
 
 /// Finds the command logs with messages above the user's position. Returns each log with this position.
-async fn waiting(node: &dyn Node, turns: &Turns, uid: &str) -> Result<Vec<(ChannelKey, u32)>, NodeError> {
+async fn waiting(node: &dyn Node, uid: &str) -> Result<Vec<(ChannelKey, u32)>, NodeError> {
     let log = |(channel, row): (ChannelKey, pb::Conversation)| {
         (ChannelKey::new(format!("{}{CMD_SUFFIX}", channel.id), channel.kind), row.commands)
     };
@@ -92,11 +92,14 @@ async fn waiting(node: &dyn Node, turns: &Turns, uid: &str) -> Result<Vec<(Chann
     if let Some(news) = news(node, pb::NewsRequest { uid: uid.to_owned(), kinds, conversations_max, ..Default::default() }).await? {
         return Ok(news.into_iter().filter_map(|news| keyed(news.conversation?)).map(log).collect());
     }
-    let rows = rows(node, turns, uid).await?;
-    let logs: Vec<_> = rows.into_iter().filter(|(_, row)| row.kinds & KIND_COMMANDS != 0).map(log).collect();
-    let heads = recent(node, &logs, |(channel, floor)| head_of("", channel, *floor), 0).await?;
     let has_news = |((_, floor), recent): &((ChannelKey, u32), pb::Recent)| recent.head.is_some_and(|head| head.last > *floor);
-    Ok(logs.into_iter().zip(heads).filter(has_news).map(|(log, _)| log).collect())
+    let (mut pages, mut waiting) = (Rows::new(node, uid), Vec::new());
+    while let Some(rows) = pages.next().await? {
+        let logs: Vec<_> = rows.into_iter().filter(|(_, row)| row.kinds & KIND_COMMANDS != 0).map(log).collect();
+        let heads = recent(node, &logs, |(channel, floor)| head_of("", channel, *floor), 0).await?;
+        waiting.extend(logs.into_iter().zip(heads).filter(has_news).map(|(log, _)| log));
+    }
+    Ok(waiting)
 }
 
 /// Reads the oldest messages of these logs, at most `limit` in total. Also returns the last sequence that was read in each log.

@@ -25,7 +25,7 @@ use crate::threads::leave;
 use crate::{beginnings, room};
 
 pub use readers::{count_readers, readers};
-pub use sync::{recent_of, sync, sync_channels};
+pub use sync::{recent_of, sync, sync_channels, sync_own};
 pub use turns::Turns;
 use unread::{Position, read_for};
 
@@ -75,30 +75,55 @@ pub fn keyed(row: pb::Conversation) -> Option<(ChannelKey, pb::Conversation)> {
     Some((key(row.channel.as_ref()?), row))
 }
 
-/// Reads all conversations of a user with their channels, in key order. Only the first [`CONVERSATIONS_MAX`]
-/// are returned, and a metric counts reads that were cut.
-pub async fn rows(node: &dyn Node, turns: &Turns, uid: &str) -> Result<Vec<(ChannelKey, pb::Conversation)>, NodeError> {
-    let mut rows: Vec<(ChannelKey, pb::Conversation)> = Vec::new();
-    if uid.is_empty() || uid.len() > ID_BYTES_MAX {
-        // COMPAT: no user can have this uid, so the list is empty.
-        return Ok(rows);
+/// Reads the conversations of a user with their channels, in key order. It reads page by page, because a user may have any number of them.
+pub(crate) struct Rows<'a> {
+    node: &'a dyn Node,
+    uid: &'a str,
+    after: Option<pb::ChannelRef>,
+    has_more: bool,
+}
+
+impl<'a> Rows<'a> {
+    pub(crate) fn new(node: &'a dyn Node, uid: &'a str) -> Self {
+        // COMPAT: no user can have an invalid uid, so its list is empty.
+        Self { node, uid, after: None, has_more: (1..=ID_BYTES_MAX).contains(&uid.len()) }
     }
-    loop {
-        let after = rows.last().and_then(|(_, row)| row.channel.clone());
-        let page = node.conversations(uid, after, CONVERSATIONS_PAGE).await?;
+
+    /// Returns the next page. `None`: all pages were read.
+    pub(crate) async fn next(&mut self) -> Result<Option<Vec<(ChannelKey, pb::Conversation)>>, NodeError> {
+        if !self.has_more {
+            return Ok(None);
+        }
+        let page = self.node.conversations(self.uid, self.after.take(), CONVERSATIONS_PAGE).await?;
         if page.conversations.len() > CONVERSATIONS_HERE {
             leave().await;
         }
-        let more = page.more && !page.conversations.is_empty();
-        rows.extend(page.conversations.into_iter().filter_map(keyed));
-        if more && rows.len() < CONVERSATIONS_MAX {
-            continue;
+        self.after = page.conversations.last().and_then(|row| row.channel.clone());
+        self.has_more = page.more && self.after.is_some();
+        let mut rows: Vec<_> = page.conversations.into_iter().filter_map(keyed).collect();
+        beginnings::hide(self.node, self.uid, &mut rows).await?;
+        Ok(Some(rows))
+    }
+
+    /// Reads the remaining pages, and returns the `count` newest conversations for messages that are `wanted`, newest first. `first`: rows that
+    /// were already read.
+    async fn newest(
+        mut self,
+        first: Vec<(ChannelKey, pb::Conversation)>,
+        count: usize,
+        wanted: impl Fn(&ConversationEntry) -> bool + Send + Sync,
+    ) -> Result<Vec<ConversationEntry>, NodeError> {
+        let (mut newest, mut page) = (Vec::new(), Some(first));
+        while let Some(mut rows) = page {
+            rows.retain(|(_, row)| is_chat(row));
+            newest.extend(lines(self.node, self.uid, rows).await?.into_iter().filter(&wanted));
+            page = self.next().await?;
+            if page.is_none() || newest.len() / 2 > count {
+                newest.sort_by_key(|line| std::cmp::Reverse(line.time_ms()));
+                newest.truncate(count);
+            }
         }
-        if more {
-            turns.cut();
-        }
-        beginnings::hide(node, uid, &mut rows).await?;
-        return Ok(rows);
+        Ok(newest)
     }
 }
 
@@ -169,28 +194,19 @@ const KIND_CHAT: i32 = pb::Kinds::Chat as i32;
 pub async fn channels(node: &dyn Node, turns: &Turns, user_max: usize, uid: &str) -> Result<Vec<InternalChannel>, ApiError> {
     check_uid(uid, UID_EMPTY)?;
     let _turn = turns.take(uid).await;
-    let lines = newest_first(node, turns, uid).await.map_err(|err| internal(NOT_READ, &err))?;
+    let lines = Rows::new(node, uid).newest(Vec::new(), user_max, |_| true).await.map_err(|err| internal(NOT_READ, &err))?;
     let channel = |line: ConversationEntry| InternalChannel { channel_id: line.channel.id.into(), channel_type: line.channel.kind.0 };
-    Ok(lines.into_iter().take(user_max).map(channel).collect())
+    Ok(lines.into_iter().map(channel).collect())
 }
 
-/// All conversations of a user in key order, except those that are only for commands.
-async fn chats(node: &dyn Node, turns: &Turns, uid: &str) -> Result<Vec<(ChannelKey, pb::Conversation)>, NodeError> {
-    let mut rows = rows(node, turns, uid).await?;
-    rows.retain(|(_, row)| is_chat(row));
-    Ok(rows)
-}
-
-/// All conversations of a user, newest first, except those that are only for commands.
+/// The newest [`CONVERSATIONS_MAX`] conversations of a user for operators, except those that are only for commands. A metric counts the lists that
+/// leave older ones out.
 pub async fn newest_first(node: &dyn Node, turns: &Turns, uid: &str) -> Result<Vec<ConversationEntry>, NodeError> {
-    let rows = chats(node, turns, uid).await?;
-    ordered(node, uid, rows).await
-}
-
-/// Sorts conversations by their newest message, newest first.
-async fn ordered(node: &dyn Node, uid: &str, rows: Vec<(ChannelKey, pb::Conversation)>) -> Result<Vec<ConversationEntry>, NodeError> {
-    let mut lines = lines(node, uid, rows).await?;
-    lines.sort_by_key(|line| std::cmp::Reverse(line.time_ms()));
+    let mut lines = Rows::new(node, uid).newest(Vec::new(), CONVERSATIONS_MAX + 1, |_| true).await?;
+    if lines.len() > CONVERSATIONS_MAX {
+        lines.pop();
+        turns.cut();
+    }
     Ok(lines)
 }
 

@@ -279,7 +279,7 @@ fn device_gone(key: pb::RowKey, signed_out_ms: Option<i64>) -> Change {
 async fn conversations_of(from: Sources<'_>, uid: &str) -> Result<u64, NodeError> {
     let mut gone = 0;
     loop {
-        let rows = conversations::rows(from.node, from.turns, uid).await?;
+        let rows = conversations::Rows::new(from.node, uid).next().await?.unwrap_or_default();
         if rows.is_empty() {
             return Ok(gone);
         }

@@ -87,7 +87,7 @@ pub const CONVERSATIONS_HERE: usize = 100;
 pub const READS_MAX: usize = 64;
 /// Maximum number of parallel reads of conversations and offline commands. Each user has at most one. Further reads wait.
 pub const SYNCS_MAX: usize = 64;
-/// Maximum number of conversations that are read for one user. The rest is left out, and a metric counts such reads.
+/// Maximum number of conversations of one user that operators can list. Older ones are left out, and a metric counts such lists.
 pub const CONVERSATIONS_MAX: usize = 200_000;
 /// Conversations in one answer of the cluster.
 pub const CONVERSATIONS_PAGE: u32 = 10_000;

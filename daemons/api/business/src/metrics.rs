@@ -214,8 +214,10 @@ impl ApiMetrics {
             datasource_away: metrics.gauge("wk_api_datasource_away", "1 while the datasource does not answer."),
             gather_failures: metrics.counter("wk_api_gather_failures_total", "Daemons that did not answer when metrics were gathered."),
             alert_failures: metrics.counter("wk_api_alert_failures_total", "Alerts that their receivers did not take. Each is sent again."),
-            conversations_cut: metrics
-                .counter("wk_api_conversations_cut_total", "Answers that left conversations out, because a user has more than 200,000."),
+            conversations_cut: metrics.counter(
+                "wk_api_conversations_cut_total",
+                "Lists for operators that left conversations out, because a user has more than 200,000.",
+            ),
         }
     }
 

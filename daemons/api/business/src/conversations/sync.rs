@@ -7,8 +7,8 @@ use wk_types::wanted::{Wanted, outward};
 use wk_types::{ChannelKey, ChannelType, SYSTEM_UID};
 
 use super::{
-    CHANNEL_EMPTY, ConversationEntry, NOT_READ, Position, Turns, UID_EMPTY, answers, chats, check_uid, head_of, is_chat, keyed, limit_at,
-    lines, named, news, ordered, recent, row_query,
+    CHANNEL_EMPTY, ConversationEntry, NOT_READ, Position, Rows, Turns, UID_EMPTY, answers, check_uid, head_of, is_chat, keyed, limit_at,
+    lines, named, news, recent, row_query,
 };
 use crate::dto::{Conversation, ConversationSync, ConversationsOfChannels, RecentMessages, RecentOfChannels};
 use crate::error::{ApiError, internal};
@@ -46,11 +46,28 @@ fn page(count: usize, page: i64, size: i64) -> Range<usize> {
 
 /// `POST /conversation/sync`: returns the conversations that have new messages. Only the `user_max` newest conversations are considered.
 pub async fn sync(node: &dyn Node, turns: &Turns, user_max: usize, request: ConversationSync) -> Result<Vec<Conversation>, ApiError> {
+    sync_pages(node, turns, user_max, request, false).await
+}
+
+/// Like [`sync`], for requests of users. The filters for unread messages and channel types are applied before the list is divided into pages, because
+/// apps stop at the first empty page.
+pub async fn sync_own(node: &dyn Node, turns: &Turns, user_max: usize, request: ConversationSync) -> Result<Vec<Conversation>, ApiError> {
+    let is_filtered = wants_unread(&request) || !request.exclude_channel_types.0.is_empty();
+    sync_pages(node, turns, user_max, request, is_filtered).await
+}
+
+async fn sync_pages(
+    node: &dyn Node,
+    turns: &Turns,
+    user_max: usize,
+    request: ConversationSync,
+    filter_first: bool,
+) -> Result<Vec<Conversation>, ApiError> {
     let uid = request.uid.as_str();
     check_uid(uid, UID_EMPTY)?;
     let Some(limit) = limit(request.msg_count) else { return Ok(Vec::new()) };
     let _turn = turns.take(uid).await;
-    let found = match page_of(node, turns, user_max, &request, limit).await.map_err(|err| internal(NOT_READ, &err))? {
+    let found = match page_of(node, turns, user_max, (&request, filter_first), limit).await.map_err(|err| internal(NOT_READ, &err))? {
         Selection::All(news) => at_once(node, &request, news, limit).await,
         Selection::Sorted(lines) => one_by_one(node, &request, lines, limit).await,
     };
@@ -140,20 +157,29 @@ fn news_of(request: &ConversationSync, user_max: usize, limit: u32) -> pb::NewsR
 
 /// Selects the conversations of a page. The first page fixes the order for the later pages. Later pages leave out conversations that were removed in
 /// the meantime.
-async fn page_of(node: &dyn Node, turns: &Turns, user_max: usize, request: &ConversationSync, limit: u32) -> Result<Selection, NodeError> {
-    let uid = request.uid.as_str();
+async fn page_of(
+    node: &dyn Node,
+    turns: &Turns,
+    user_max: usize,
+    (request, filter_first): (&ConversationSync, bool),
+    limit: u32,
+) -> Result<Selection, NodeError> {
+    let (uid, unread, excluded) = (request.uid.as_str(), wants_unread(request), &request.exclude_channel_types.0);
+    // Devices of one user may read lists with different filters at the same time.
+    let list = format!("{:?} {uid}", filter_first.then_some((unread, excluded)));
     // All conversations may fit on the first page.
     let most = if request.page == 1 { page(user_max, 1, request.page_size).end } else { user_max };
     if request.page <= 1
         && let Some(news) = news(node, news_of(request, most, limit)).await?
     {
-        if request.page == 1 {
-            turns.keep(uid, Vec::new());
+        // Later pages are empty, which is cheap to answer. But another device may still need the order that it has begun to read.
+        if request.page == 1 && turns.kept(&list).is_none() {
+            turns.keep(&list, Vec::new());
         }
         return Ok(Selection::All(news));
     }
     if request.page > 1
-        && let Some(order) = turns.kept(uid)
+        && let Some(order) = turns.kept(&list)
     {
         let channels = order.get(page(order.len(), request.page, request.page_size)).unwrap_or_default();
         let found = rows_of(node, uid, channels).await?;
@@ -161,19 +187,27 @@ async fn page_of(node: &dyn Node, turns: &Turns, user_max: usize, request: &Conv
         beginnings::hide(node, uid, &mut found).await?;
         return lines(node, uid, found).await.map(Selection::Sorted);
     }
-    let mut rows = chats(node, turns, uid).await?;
-    rows.retain(|(channel, _)| outward(uid, &channel.id, channel.kind) != SYSTEM_UID);
-    if request.page <= 0 && rows.len() <= user_max {
+    let is_listed = |channel: &ChannelKey| outward(uid, &channel.id, channel.kind) != SYSTEM_UID;
+    let mut pages = Rows::new(node, uid);
+    let mut rows = pages.next().await?.unwrap_or_default();
+    rows.retain(|(channel, row)| is_chat(row) && is_listed(channel));
+    if request.page <= 0 && !pages.has_more && rows.len() <= user_max {
         let news = |(_, row)| pb::News { conversation: Some(row), recent: None };
         return Ok(Selection::All(rows.into_iter().map(news).collect()));
     }
-    let mut lines = ordered(node, uid, rows).await?;
     // Conversations without visible messages do not count towards the size of a page.
-    lines.retain(|line| line.head.last > line.position().hidden(&line.head));
-    lines.truncate(user_max);
+    let is_visible = |line: &ConversationEntry| is_listed(&line.channel) && line.head.last > line.position().hidden(&line.head);
+    let mut lines = pages.newest(rows, user_max, is_visible).await?;
+    if filter_first {
+        let wanted = Wanted::new(&request.last_msg_seqs, unread, excluded);
+        lines.retain(|ConversationEntry { channel: ChannelKey { id, kind }, row, head }| {
+            // Another device may have fewer messages, so `last_msg_seqs` removes no unread conversation here.
+            wanted.bound(outward(uid, id, *kind), *kind, row.read).is_some_and(|bound| !unread || head.last > bound.min(row.read))
+        });
+    }
     let range = page(lines.len(), request.page, request.page_size);
     if request.page > 0 {
-        turns.keep(uid, lines.iter().map(|line| line.channel.clone()).collect());
+        turns.keep(&list, lines.iter().map(|line| line.channel.clone()).collect());
     }
     Ok(Selection::Sorted(lines.drain(range).collect()))
 }

@@ -315,3 +315,42 @@ async fn a_later_page_has_no_conversation_that_is_for_commands() {
     change("a", pb::How::IfMissing, pb::Kinds::Commands);
     assert_eq!(page(2).await, [""; 0]);
 }
+
+/// Lets u1 join a group, which then gets a message.
+fn join_with_message(side: &Side, channel: &str, read: u32) {
+    let change =
+        pb::ConversationChange { how: pb::How::Join.into(), kinds: pb::Kinds::Both.into(), read: Some(read), ..Default::default() };
+    side.world.change("u1", &group(channel), change);
+    side.world.store(&group(channel), "u2");
+}
+
+fn ids(conversations: Vec<crate::dto::Conversation>) -> Vec<String> {
+    conversations.into_iter().map(|conversation| conversation.channel_id).collect()
+}
+
+#[tokio::test]
+async fn the_newest_conversations_are_listed_however_many_a_user_has() {
+    let side = Side::new(100_000);
+    join_with_message(&side, "a", 0);
+    for number in 0..CONVERSATIONS_MAX {
+        let change = pb::ConversationChange { how: pb::How::Join.into(), kinds: pb::Kinds::Both.into(), ..Default::default() };
+        side.world.change("u1", &group(&format!("m{number}")), change);
+    }
+    join_with_message(&side, "z", 0);
+    let request = ConversationSync { uid: "u1".into(), msg_count: 1, ..ConversationSync::default() };
+    assert_eq!(ids(sync(&side.world, &side.turns, 1000, request).await.unwrap()), ["z", "a"]);
+}
+
+#[tokio::test]
+async fn a_user_gets_no_empty_page_before_an_unread_conversation() {
+    let side = Side::new(2);
+    for (channel, read) in [("a", 0), ("b", 1), ("c", 0), ("d", 1), ("e", 1)] {
+        join_with_message(&side, channel, read);
+    }
+    let page = async |page, only_unread| {
+        let request = ConversationSync { uid: "u1".into(), msg_count: 1, page, page_size: 1, only_unread, ..ConversationSync::default() };
+        ids(sync_own(&side.world, &side.turns, 1000, request).await.unwrap()).concat()
+    };
+    // Two devices read their lists at the same time.
+    assert_eq!([page(1, 1).await, page(1, 0).await, page(2, 1).await, page(2, 0).await, page(3, 1).await], ["c", "e", "a", "d", ""]);
+}

@@ -64,14 +64,14 @@ impl Turns {
         Turn { _user: user, _all: room::Turn::new(all) }
     }
 
-    /// Keeps the order of a user's conversations for the next pages.
-    pub fn keep(&self, uid: &str, order: Vec<ChannelKey>) {
-        self.0.orders.lock().put(uid, order.into(), Instant::now());
+    /// Keeps the order of a user's conversations for the next pages. `list` identifies the user and the filters.
+    pub fn keep(&self, list: &str, order: Vec<ChannelKey>) {
+        self.0.orders.lock().put(list, order.into(), Instant::now());
     }
 
     /// Returns the order that an earlier page has kept.
-    pub fn kept(&self, uid: &str) -> Option<Arc<[ChannelKey]>> {
-        self.0.orders.lock().get(uid, Instant::now())
+    pub fn kept(&self, list: &str) -> Option<Arc<[ChannelKey]>> {
+        self.0.orders.lock().get(list, Instant::now())
     }
 
     /// Counts a read that leaves conversations out.

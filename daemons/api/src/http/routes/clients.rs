@@ -205,7 +205,7 @@ async fn list(State(api): State<Api>, Extension(User(uid)): Extension<User>, Raw
         page_size: at_most(asked.page_size),
         ..asked
     };
-    let found = conversations::sync(&*api.node, &api.turns, api.config.conversations_max, request).await?;
+    let found = conversations::sync_own(&*api.node, &api.turns, api.config.conversations_max, request).await?;
     if let Some(pulls) = &api.pulls {
         let channels: Vec<_> = found.iter().map(|one| ChannelKey::new(&*one.channel_id, ChannelType(one.channel_type))).collect();
         pulls.refresh(channels.into_iter(), CLIENT_LIST_PULL_AGE).await;

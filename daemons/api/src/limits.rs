@@ -80,8 +80,14 @@ pub const PASSED_AGAIN_MAX: u32 = 2;
 pub const PASSED_BODY_KEPT_MAX: usize = 1 << 20;
 /// Memory of all bodies that are kept for a retry. Requests whose bodies do not fit are sent once. Unit: KiB.
 pub const PASSED_BODIES_KEPT_KIB: usize = 64 << 10;
+/// Requests of clients that a node forwards at a time. Each needs its own connection between the nodes. Further ones wait for [`CLIENT_PATIENCE`].
+pub const PASSED_CLIENT_REQUESTS: usize = 64;
+/// Like [`PASSED_CLIENT_REQUESTS`], for requests whose body is not complete after [`PASSED_BODY_WAIT`], or is larger than [`CLIENT_BODY_BYTES_MAX`].
+pub const PASSED_CLIENT_UPLOADS: usize = 32;
+/// Time that a forwarding node waits for the body of a client's request before it begins to forward the request.
+pub const PASSED_BODY_WAIT: Duration = Duration::from_secs(1);
 /// Idle connections that another node keeps to each port of the serving node.
-pub const PASSED_IDLE: usize = 32;
+pub const PASSED_IDLE: usize = 2 * PASSED_CLIENT_REQUESTS;
 /// Idle timeout of these connections, see [`PASSED_IDLE`].
 pub const PASSED_IDLE_TIME: Duration = Duration::from_secs(60);
 

@@ -17,8 +17,8 @@ use hyper_util::client::legacy::connect::capture_connection;
 use hyper_util::client::legacy::{Client, Error};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::copy_bidirectional;
-use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use wk_business::client::Peer;
 use wk_business::error::ApiError;
@@ -34,7 +34,10 @@ use super::again::{is_numbered, is_repeatable};
 use super::headers::{NOT_TAKEN, end_to_end, outward};
 use super::line::{Connector, Lead};
 use super::upload::{Kept, Upload};
-use crate::limits::{PASSED_AGAIN_MAX, PASSED_BODIES_KEPT_KIB, PASSED_IDLE, PASSED_IDLE_TIME};
+use crate::limits::{
+    CLIENT_BODY_BYTES_MAX, CLIENT_PATIENCE, PASSED_AGAIN_MAX, PASSED_BODIES_KEPT_KIB, PASSED_BODY_WAIT, PASSED_CLIENT_REQUESTS,
+    PASSED_CLIENT_UPLOADS, PASSED_IDLE, PASSED_IDLE_TIME,
+};
 
 const NO_NODE: &str = "暂无节点提供服务，请稍后重试！ No node of the cluster serves now, nothing was done. Another one takes over within seconds: send the \
                        request again. If none does, `wkctl nodes` says why";
@@ -47,10 +50,11 @@ const LEFT: &str = "the rest of the body did not come";
 pub struct Proxy {
     lead: watch::Sender<Lead>,
     client: Client<Connector, Upload>,
-    /// Permits for requests in flight, and for the memory of their bodies.
+    /// Permits for requests in flight.
     requests: Arc<Semaphore>,
-    /// Whether requests wait for a permit.
-    waits: bool,
+    /// Separate permits for requests whose body is still arriving, so that slow senders delay only each other. Set only for clients.
+    uploads: Option<Arc<Semaphore>>,
+    /// Permits for the memory of bodies.
     bodies_kib: Arc<Semaphore>,
     metrics: ApiMetrics,
     /// Cancelled when this process ends.
@@ -63,8 +67,8 @@ impl std::fmt::Debug for Proxy {
     }
 }
 
-fn permits() -> (Arc<Semaphore>, Arc<Semaphore>) {
-    (Arc::new(Semaphore::new(REQUESTS_MAX)), Arc::new(Semaphore::new(PASSED_BODIES_KEPT_KIB)))
+fn permits(count: usize) -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(count))
 }
 
 /// Reason why there is no answer.
@@ -94,16 +98,16 @@ impl Proxy {
             .pool_idle_timeout(PASSED_IDLE_TIME)
             .pool_max_idle_per_host(PASSED_IDLE)
             .build(Connector(lead.subscribe()));
-        let (requests, bodies_kib) = permits();
-        Self { lead, client, requests, waits: false, bodies_kib, metrics, ending: CancellationToken::new() }
+        let (requests, bodies_kib) = (permits(REQUESTS_MAX), permits(PASSED_BODIES_KEPT_KIB));
+        Self { lead, client, requests, uploads: None, bodies_kib, metrics, ending: CancellationToken::new() }
     }
 
-    /// Returns a proxy for the requests of clients. It has its own limits, so that clients cannot use up those of backends. Requests wait for a
-    /// permit, as on the serving node.
+    /// Returns a proxy for the requests of clients. It has its own limits, so that clients cannot use up those of backends. Requests share a
+    /// few connections, and wait for them.
     #[must_use]
     pub fn of_clients(&self) -> Self {
-        let (requests, bodies_kib) = permits();
-        Self { requests, waits: true, bodies_kib, ..self.clone() }
+        let (requests, uploads) = (permits(PASSED_CLIENT_REQUESTS), Some(permits(PASSED_CLIENT_UPLOADS)));
+        Self { requests, uploads, bodies_kib: permits(PASSED_BODIES_KEPT_KIB), ..self.clone() }
     }
 
     /// Tracks which node is the serving node. Never returns.
@@ -130,15 +134,11 @@ impl Proxy {
 
     /// Returns the answer of the node that serves. `patience`: time to wait for a node that accepts the request.
     pub async fn pass(&self, port: Port, request: Request, patience: Duration) -> Response {
-        let turn = match self.requests.try_acquire() {
-            Err(_) if self.waits => timeout_at(Instant::now() + patience, self.requests.acquire()).await.ok().and_then(Result::ok),
-            turn => turn.ok(),
-        };
-        let Some(_turn) = turn else {
+        let asked = Asked::new(port, request, &self.bodies_kib);
+        let Some(_turn) = self.permit(&asked.body).await else {
             self.metrics.refused(Bound::Requests);
             return ApiError::Unavailable("too many requests").into_response();
         };
-        let asked = Asked::new(port, request, &self.bodies_kib);
         let mut until = Instant::now() + patience;
         let mut repeated = 0;
         let mut pause = Backoff::default();
@@ -165,6 +165,14 @@ impl Proxy {
             }
         }
         if repeated == 0 { ApiError::Unavailable(NO_NODE) } else { ApiError::Unknown(UNKNOWN) }.into_response()
+    }
+
+    /// Returns the permit to forward a request. Only requests of clients wait for it.
+    async fn permit(&self, body: &Kept) -> Option<SemaphorePermit<'_>> {
+        let Some(uploads) = &self.uploads else { return self.requests.try_acquire().ok() };
+        let is_complete = timeout(PASSED_BODY_WAIT, body.read_ahead(CLIENT_BODY_BYTES_MAX)).await == Ok(true);
+        let permits = if is_complete { &self.requests } else { uploads };
+        timeout(CLIENT_PATIENCE, permits.acquire()).await.ok()?.ok()
     }
 
     /// Returns at `until`, or when this process ends.
@@ -236,7 +244,8 @@ impl Asked {
             answer.headers_mut().insert(header::CONNECTION, header::HeaderValue::from_static("upgrade"));
             answer.headers_mut().insert(header::UPGRADE, protocol);
         }
-        answer.map(Body::new)
+        // A client that was refused must not keep a connection between the nodes by never finishing its body.
+        answer.map(|body| if self.port == Port::Clients { Body::new(self.body.end_with(body)) } else { Body::new(body) })
     }
 }
 

@@ -1,11 +1,12 @@
 //! Streams the body of a request. A small body is also kept, so that it can be sent again.
 
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use axum::body::{Body, Bytes, HttpBody};
-use hyper::body::{Frame, SizeHint};
+use hyper::body::{Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -19,6 +20,8 @@ pub(super) struct Kept {
 
 struct State {
     source: Body,
+    /// Bytes that were read from `source` in advance, and are not sent yet.
+    ahead: Vec<u8>,
     /// A copy of the received bytes, because a slice would keep the whole read buffer in memory. Empty if the body is too large.
     kept: Vec<u8>,
     /// Permit for the memory of `kept`.
@@ -30,6 +33,14 @@ struct State {
     is_broken: bool,
     /// Number of the current upload. Earlier ones get no more bytes.
     turn: u32,
+    /// Wakes the current upload while it waits for the client.
+    waker: Option<Waker>,
+}
+
+/// Body of an answer. When it is dropped, an unfinished upload of the request fails, which closes its connection.
+pub(super) struct Answer {
+    body: Incoming,
+    request: Kept,
 }
 
 /// One transmission of the body.
@@ -46,8 +57,42 @@ impl Kept {
     pub(super) fn new(source: Body, rooms: &Arc<Semaphore>) -> Self {
         let size = source.size_hint();
         let rooms = Arc::clone(rooms);
-        let state = State { source, kept: Vec::new(), room: None, rooms, is_whole: true, is_broken: false, turn: 0 };
+        let state = State {
+            source,
+            ahead: Vec::new(),
+            kept: Vec::new(),
+            room: None,
+            rooms,
+            is_whole: true,
+            is_broken: false,
+            turn: 0,
+            waker: None,
+        };
         Self { state: Arc::new(Mutex::new(state)), size }
+    }
+
+    /// Reads the body before it is sent. Returns false if it is broken, or larger than `bytes_max`.
+    ///
+    /// # Cancel safety
+    /// Safe: the bytes that were read are sent first.
+    pub(super) async fn read_ahead(&self, bytes_max: usize) -> bool {
+        poll_fn(|cx| {
+            let mut state = self.state.lock();
+            while state.ahead.len() <= bytes_max && !state.is_broken {
+                match ready!(Pin::new(&mut state.source).poll_frame(cx)) {
+                    Some(Ok(frame)) => state.ahead.extend_from_slice(frame.data_ref().map_or(&[], |part| part)),
+                    Some(Err(_)) => state.is_broken = true,
+                    None => return Poll::Ready(true),
+                }
+            }
+            Poll::Ready(false)
+        })
+        .await
+    }
+
+    /// Lets the upload continue only as long as the answer is being sent.
+    pub(super) fn end_with(self, body: Incoming) -> Answer {
+        Answer { body, request: self }
     }
 
     /// Starts to send the body from its beginning.
@@ -98,14 +143,19 @@ impl HttpBody for Upload {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let this = &mut *self;
         let mut state = this.state.lock();
-        if state.turn != this.turn {
-            return Poll::Ready(Some(Err(axum::Error::new("it is sent to another node"))));
+        if state.turn != this.turn || state.is_broken {
+            return Poll::Ready(Some(Err(axum::Error::new("the upload was cancelled"))));
         }
         if let Some(part) = state.kept.get(this.sent..).filter(|part| !part.is_empty()) {
             this.sent += part.len();
             return Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(part)))));
         }
-        let frame = ready!(Pin::new(&mut state.source).poll_frame(cx));
+        let frame = if state.ahead.is_empty() {
+            state.waker = Some(cx.waker().clone());
+            ready!(Pin::new(&mut state.source).poll_frame(cx))
+        } else {
+            Some(Ok(Frame::data(std::mem::take(&mut state.ahead).into())))
+        };
         match &frame {
             Some(Ok(frame)) => {
                 if let Some(part) = frame.data_ref() {
@@ -121,11 +171,40 @@ impl HttpBody for Upload {
 
     fn is_end_stream(&self) -> bool {
         let state = self.state.lock();
-        state.turn == self.turn && self.sent >= state.kept.len() && state.source.is_end_stream()
+        state.turn == self.turn
+            && self.sent >= state.kept.len()
+            && state.ahead.is_empty()
+            && !state.is_broken
+            && state.source.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
         if self.sent == 0 { self.size } else { SizeHint::default() }
+    }
+}
+
+impl HttpBody for Answer {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        Pin::new(&mut self.body).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for Answer {
+    fn drop(&mut self) {
+        let mut state = self.request.state.lock();
+        state.turn += 1;
+        state.waker.take().into_iter().for_each(Waker::wake);
     }
 }
 

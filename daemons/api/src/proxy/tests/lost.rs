@@ -87,7 +87,7 @@ async fn clients_that_wait_for_a_node_keep_no_backend_out() {
     let all = join_all((0..REQUESTS_MAX).map(|_| ask(&clients, Port::Clients)));
     let (_, client, backend) = tokio::join!(all, refused_after(&clients, Port::Clients), refused_after(&proxy, Port::Http));
     assert!((PASSED_PATIENCE..PASSED_PATIENCE * 3 / 2).contains(&backend), "the backend waits only for the next node: {backend:?}");
-    assert!(client >= PASSED_PATIENCE * 2, "a further client waits for its place, too: {client:?}");
+    assert!(client >= crate::limits::CLIENT_PATIENCE, "a further client waits for its place, too: {client:?}");
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ use tokio::sync::Semaphore;
 
 use super::super::upload::Kept;
 use super::*;
+use crate::limits::{PASSED_CLIENT_REQUESTS, PASSED_CLIENT_UPLOADS};
 
 /// Size of a large body, and of one of its parts. Unit: bytes.
 const LARGE: usize = 20 << 20;
@@ -193,4 +194,44 @@ async fn metrics_are_those_of_the_copy() {
     copy.follow(Some(&node));
     let (status, text) = copy.get("/metrics").await;
     assert!(status == 200 && text.contains("wk_api_connections{daemon=\"api\",slot=\"0\"} 1"), "{text}");
+}
+
+#[tokio::test]
+async fn a_crowd_of_clients_shares_few_connections() {
+    let (active, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let counted = Arc::clone(&most);
+    let list = move |body: Bytes| async move {
+        counted.fetch_max(active.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        active.fetch_sub(1, Ordering::Relaxed);
+        body
+    };
+    let (node, copy) = (Node::start(1002, Router::new().route("/list", post(list))), Copy::start(Port::Clients));
+    copy.follow(Some(&node));
+    let answers = join_all((0..250).map(|_| copy.post("/list", "{}"))).await;
+    assert!(answers.iter().all(|answer| *answer == (200, "{}".to_owned())), "{answers:?}");
+    assert!(most.load(Ordering::Relaxed) <= PASSED_CLIENT_REQUESTS + PASSED_CLIENT_UPLOADS, "{most:?}");
+}
+
+#[tokio::test]
+async fn a_refused_client_that_never_finishes_its_body_keeps_no_connection() {
+    let (node, copy) =
+        (Node::start(1002, Router::new().route("/list", post(async || StatusCode::UNAUTHORIZED))), Copy::start(Port::Clients));
+    copy.follow(Some(&node));
+    let refused = async |_| {
+        let mut client = TcpStream::connect(copy.address).await.unwrap();
+        client.write_all(b"POST /list HTTP/1.1\r\nHost: im\r\nContent-Length: 100\r\n\r\n{").await.unwrap();
+        let mut status = [0; 12];
+        client.read_exact(&mut status).await.unwrap();
+        assert_eq!(&status, b"HTTP/1.1 401");
+        client
+    };
+    let _clients = join_all((0..2 * PASSED_CLIENT_UPLOADS).map(refused)).await;
+    let closed = async {
+        while node.inlet.connections() > 0 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    // The serving node itself would wait for the bodies until its deadline.
+    timeout(wk_business::limits::REQUEST_DEADLINE / 2, closed).await.unwrap();
 }

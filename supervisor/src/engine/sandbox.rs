@@ -1,6 +1,7 @@
 //! Limits where a daemon can write, with Landlock (Linux 5.13). The rules apply to the daemon and all processes that it starts, in addition
-//! to the rights of its user. Reading and executing are not limited. So an attacker in the gateway cannot change stored messages, and no
-//! daemon can change the configuration or a program. Why: `docs/supervisor.md` §6.
+//! to the rights of its user. Reading and executing are not limited. So no daemon can change the configuration or a program, and only the
+//! cluster daemon can change the files of the databases. Sockets are not limited: an attacker in the gateway can still ask the api or the
+//! cluster daemon to change messages. Why: `docs/supervisor.md` §6.
 
 use std::fs;
 use std::io;

@@ -51,6 +51,8 @@ mod error;
 pub enum Stage {
     /// The start waits for other nodes of the cluster, for this reason. May be reported several times.
     Waits(String),
+    /// The port for other nodes is open, or this node needs none.
+    Ingress,
     /// Both databases are open.
     Store,
     /// The node group is open, and the layout of the cluster is known.
@@ -122,7 +124,8 @@ impl Engine {
     /// [`OpenError`]. No part of the node keeps running then.
     pub async fn open(config: &Config, metrics: &Metrics, reached: impl Fn(Stage)) -> Result<Self, OpenError> {
         let waits = |why: String| reached(Stage::Waits(why));
-        let (opened, links) = open_folders(config, &waits).await?;
+        let (links, cluster) = find_cluster(config, &reached).await?;
+        let (opened, links) = open_folders(config, links, cluster, &reached).await?;
         let writer = LogWriter::start(Arc::new(opened.log.clone()), WriterOptions::default()).map_err(OpenError::Threads)?;
         reached(Stage::Store);
 
@@ -159,9 +162,7 @@ impl Engine {
 
         let gate = Arc::new(Gate::default());
         let dispatch = Arc::new(dispatch(config, metrics, shards, ids, &gate).map_err(OpenError::Threads)?);
-        let walk = Walk::new(dispatch.removal.clone(), config.retention.clone(), metrics.retention.clock_doubtful.clone());
-        tasks.spawn(walk.run(stop.clone()));
-        tasks.spawn(dispatch.removal.reclaim.clone().run(opened.db.clone(), stop.clone()));
+        tasks.spawn(dispatch.shards.reclaim().clone().run(opened.db.clone(), stop.clone()));
         let upkeep = Upkeep {
             dispatch: Arc::clone(&dispatch),
             writer: writer.clone(),
@@ -173,6 +174,8 @@ impl Engine {
         tasks.spawn(upkeep.run(stop.clone()));
         let nodes = Nodes { node: config.node, shards: dispatch.shards.clone(), group: node_group.clone(), agreed: agreed.clone(), gate };
         let nodes = NodesService::start(nodes, links, &config.peers, &tasks, &stop);
+        let doubtful = metrics.retention.clock_doubtful.clone();
+        tasks.spawn(Walk::new(dispatch.removal.clone(), config.retention.clone(), nodes.steward().cloned(), doubtful).run(stop.clone()));
         let takeover = start_takeover(&nodes, &dispatch.ids, &tasks, &stop);
         tasks.spawn(upkeep::raise_features(node_group, agreed, opened.db.clone(), config.raise_after, stop.clone()));
         tasks.spawn(upkeep::flush_loop(groups.clone(), opened.db.clone(), config.flush_every, metrics.clone(), stop.clone()));
@@ -296,9 +299,14 @@ fn explain_loss(error: OpenError, raft_folder: &Path) -> OpenError {
     }
 }
 
-/// Opens the databases of this node. Unless the node is alone, also connects to the other nodes.
-async fn open_folders(config: &Config, waits: &impl Fn(String)) -> Result<(Opened, Option<Links>), OpenError> {
-    let (links, cluster) = find_cluster(config, waits).await?;
+/// Opens the databases of this node. Unless the node is alone, also connects to the other nodes. `links` and `cluster` are the results of
+/// [`find_cluster`].
+async fn open_folders(
+    config: &Config,
+    links: Option<Links>,
+    cluster: Option<String>,
+    reached: &impl Fn(Stage),
+) -> Result<(Opened, Option<Links>), OpenError> {
     let settings = config.clone();
     let opened = spawn_blocking(move || open_databases(&settings, cluster.as_deref())).await.map_err(OpenError::Thread)??;
     let members = Members::stored(&opened.db).map_err(OpenError::Read)?;
@@ -311,8 +319,11 @@ async fn open_folders(config: &Config, waits: &impl Fn(String)) -> Result<(Opene
     }
     let links = match links {
         Some(links) => links,
-        None if config.peers.wanted(config.node) => open_links(config, &identity.cluster)?,
-        None => return Ok((opened, None)),
+        None if config.peers.wanted(config.node) => open_links(config, &identity.cluster, reached)?,
+        None => {
+            reached(Stage::Ingress);
+            return Ok((opened, None));
+        }
     };
     links.belong(&identity.cluster);
     if members.voters().iter().all(|voter| *voter == config.node) && !identity.joined {
@@ -342,7 +353,7 @@ async fn ask_seeds(config: &Config, links: &Links, ours: &str) -> Result<(), Ope
 }
 
 /// Opens the port for other nodes.
-fn open_links(config: &Config, cluster: &str) -> Result<Links, OpenError> {
+fn open_links(config: &Config, cluster: &str, reached: &impl Fn(Stage)) -> Result<Links, OpenError> {
     let peers = &config.peers;
     let settings = Settings {
         node: config.node,
@@ -355,12 +366,14 @@ fn open_links(config: &Config, cluster: &str) -> Result<Links, OpenError> {
         server_addr: peers.server_addr.clone(),
         places: Some(config.folder.join("places")),
     };
-    Links::open(settings, cluster).map_err(|source| OpenError::Port { address: peers.listen.0, source })
+    let links = Links::open(settings, cluster).map_err(|source| OpenError::Port { address: peers.listen.0, source })?;
+    reached(Stage::Ingress);
+    Ok(links)
 }
 
 /// If the data folder is empty and other nodes are configured, joins their cluster. Returns the connections to the other nodes, and the id of the
 /// joined cluster, if any.
-async fn find_cluster(config: &Config, waits: &impl Fn(String)) -> Result<(Option<Links>, Option<String>), OpenError> {
+async fn find_cluster(config: &Config, reached: &impl Fn(Stage)) -> Result<(Option<Links>, Option<String>), OpenError> {
     let fresh = vacant::is_fresh(config);
     if fresh {
         vacant::look(&config.beside)?;
@@ -369,8 +382,8 @@ async fn find_cluster(config: &Config, waits: &impl Fn(String)) -> Result<(Optio
         let misled = fresh && !config.peers.seeds.is_empty();
         return if misled { Err(JoinError::Itself { node: config.node }.into()) } else { Ok((None, None)) };
     }
-    let links = open_links(config, "")?;
-    let cluster = join::find(&links, config, waits).await?;
+    let links = open_links(config, "", reached)?;
+    let cluster = join::find(&links, config, &|why| reached(Stage::Waits(why))).await?;
     Ok((Some(links), cluster))
 }
 

@@ -93,7 +93,7 @@ impl Notes {
     async fn renew(&mut self) -> io::Result<Result<(), String>> {
         let steward = self.takeover.steward().clone();
         let (us, lease) = (NodeId(self.context.config().cluster.node_id), steward.links().lease());
-        let home = Home { delivers: self.is_served(&steward), ..steward.home() };
+        let home = Home { delivers: self.is_served(&steward) && !steward.log_is_slow(), ..steward.home() };
         let home = match self.takeover.serves().await {
             Ok(turn) => Home { turn, until_ms: self.takeover.sure_for().map_or(u64::MAX, later), delivers: true, ..home },
             // The time limit in the file stays as it was, and expires if this node does not serve again.

@@ -129,6 +129,8 @@ pub const JOURNAL_NOTE_STEP: u64 = 1_024;
 
 /// Maximum number of channels that one raft entry trims. It bounds the time of one apply.
 pub const TRIMS_MAX: usize = 256;
+/// Approximate size of an index row of a message. Unit: bytes.
+pub const INDEX_ROW_BYTES: u64 = 40;
 /// A range of buckets is rewritten when this many of its bytes were removed. Neighbouring buckets are joined into ranges of at least this size. Unit:
 /// bytes.
 pub const RECLAIM_BYTES: u64 = 64 << 20;
@@ -199,6 +201,10 @@ pub const LEADERLESS_MAX: Duration = Duration::from_millis(1_500);
 pub const CANNOT_LEAD_MAX: Duration = Duration::from_secs(30);
 /// Another node takes over when this one cannot store for this time, because its log or its state is stuck. A full disk counts at once.
 pub const STUCK_MAX: Duration = Duration::from_secs(5);
+/// The disk of the log counts as too slow after [`SLOW_SYNCS_MAX`] syncs in a row that took longer than this.
+pub const SLOW_SYNC: Duration = Duration::from_millis(1_500);
+/// See [`SLOW_SYNC`].
+pub const SLOW_SYNCS_MAX: u64 = 3;
 /// Time without a fault after which a node that could not store may serve again. The delay exists because a nearly full disk will probably fill up
 /// again soon.
 pub const STORES_AGAIN_AFTER: Duration = Duration::from_secs(30);
@@ -226,12 +232,23 @@ pub const AWAY_AFTER: Duration = Duration::from_secs(2);
 pub const DOUBT_AFTER: Duration = Duration::from_secs(1);
 /// Largest accepted difference between the clocks of two nodes. Unit: ms.
 pub const CLOCK_APART_MS: i64 = 2_000;
+/// Retention is paused while the clock of another node differs by more than this. Unit: ms.
+pub const RETENTION_CLOCK_APART_MS: u64 = 60_000;
+/// The clock of a silent node counts for this long after its last message.
+pub const CLOCK_KNOWN_FOR: Duration = Duration::from_secs(3_600);
+/// The serving node hands its work over when its clock has been wrong for this time. After a short stall all other clocks seem to be behind.
+pub const CLOCK_WRONG_MAX: Duration = Duration::from_secs(5);
+/// A second machine with the id of a member is reported when it has been refused for this time, and until it has been silent for this time. A node
+/// that restarts may also be refused for a moment.
+pub const TWIN_REPORT_AFTER: Duration = Duration::from_secs(5);
 /// Maximum number of connections from other nodes after the handshake. Further ones are closed, and the other node dials again.
 pub const PEER_CONNECTIONS_MAX: usize = 256;
 /// Maximum number of connections that are in the handshake, including those from unknown machines. A further connection replaces the oldest one.
 pub const PEER_NEWCOMERS_MAX: usize = 256;
 /// Maximum number of connections between processes of different nodes, counted on each side. Further ones are closed, and dialled again.
 pub const TUNNELS_MAX: usize = 4_096;
+/// Maximum number of handshakes in progress for the connections to one process of another node. Further connections wait.
+pub const TUNNEL_HANDSHAKES_MAX: usize = 32;
 /// Size of the copy buffer of one connection between processes of different nodes. Unit: bytes.
 pub const TUNNEL_BYTES: usize = 32 << 10;
 /// Time that gateways keep their clients while no node serves, in multiples of `raft.electionMax`. A takeover takes only a few such periods.
@@ -246,6 +263,7 @@ pub const PEER_FRAME_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of unanswered frames of one append stream.
 pub const APPENDS_UNANSWERED: usize = 64;
 
+const _: () = assert!(TUNNEL_HANDSHAKES_MAX * MEMBERS_IN_CLUSTER < PEER_NEWCOMERS_MAX, "handshakes of members do not abort each other");
 const _: () = assert!(PEER_FRAME_BYTES_MAX > 8 * ENTRY_BYTES_MAX, "an append has room for several entries");
 const _: () = assert!(MESSAGE_BYTES_MAX + CHANNEL_ID_BYTES_MAX + 64 < ENTRY_BYTES_MAX, "one message must fit one entry");
 const _: () = assert!(

@@ -10,6 +10,7 @@ pub mod snapshot;
 pub mod vacant;
 
 pub mod around;
+pub mod clocks;
 mod company;
 pub mod members;
 pub mod steward;

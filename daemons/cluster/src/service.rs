@@ -66,6 +66,7 @@ pub async fn run(context: Context, file: Option<PathBuf>) -> Result<(), Failure>
     let reached = |stage: Stage| {
         let name = match stage {
             Stage::Waits(why) => return waiting.tell(why),
+            Stage::Ingress => COMPONENTS[5],
             Stage::Store => COMPONENTS[0],
             Stage::NodeRaft => COMPONENTS[1],
             Stage::SlotRaft => COMPONENTS[2],
@@ -136,7 +137,6 @@ async fn serve(context: &Context, engine: Arc<Engine>, metrics: &Metrics, waitin
             None => Ok(()),
         }
     };
-    context.component(COMPONENTS[5]).serving();
     context.ready();
     let refusal = engine.dispatch().appender.gate().subscribe();
     context.tasks().spawn(tell(context.clone(), engine.nodes().clone(), refusal, metrics.cluster.clone()));

@@ -16,7 +16,7 @@ use wk_types::features::ALONE;
 
 use crate::append::Gate;
 use crate::error::Refusal;
-use crate::limits::{STATS_EVERY, STUCK_MAX};
+use crate::limits::{SLOW_SYNC, SLOW_SYNCS_MAX, STATS_EVERY, STUCK_MAX};
 use crate::metrics::Metrics;
 use crate::node::{Layout, SharedLayout};
 use crate::rpc::{Dispatch, admin};
@@ -44,14 +44,14 @@ impl Upkeep {
     pub async fn run(self, stop: CancellationToken) {
         let mut ticks = tokio::time::interval(STATS_EVERY);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-        let mut last = WriterStats::default();
+        let (mut last, mut syncs) = (WriterStats::default(), SlowSyncs::default());
         loop {
             // Cancel-safe: both only wait.
             tokio::select! {
                 _ = ticks.tick() => {}
                 () = stop.cancelled() => return,
             }
-            self.judge();
+            self.judge(&mut syncs);
             self.failed_groups();
             if let Err(err) = self.dispatch.shards.read_epoch() {
                 tracing::warn!(%err, "restores cannot be read");
@@ -69,11 +69,18 @@ impl Upkeep {
     }
 
     /// Decides whether writes are accepted.
-    fn judge(&self) {
+    fn judge(&self, syncs: &mut SlowSyncs) {
         let refusal = self.full_disk().or_else(|| self.stall());
         let patience = if refusal.as_ref().is_some_and(|refusal| refusal.code == Code::DiskFull) { Duration::ZERO } else { STUCK_MAX };
         let refused = refusal.as_ref().map(|refusal| (refusal.detail.clone().into_owned(), patience));
-        self.gate.set_outage(refused.or_else(|| self.stuck_log()));
+        let slow = self.slow_log(syncs);
+        if self.gate.set_log_slow(slow.is_some()) {
+            match &slow {
+                Some(why) => tracing::error!(%why, "the log is too slow"),
+                None => tracing::info!("the log is fast enough again"),
+            }
+        }
+        self.gate.set_outage(refused.or(slow.map(|why| (why, Duration::ZERO))));
         let said = refusal.as_ref().map(|refusal| refusal.detail.clone());
         if self.gate.set(refusal) {
             match said {
@@ -105,14 +112,15 @@ impl Upkeep {
         db.is_behind().then(|| Refusal::overloaded("the state database is behind with the compaction of its files"))
     }
 
-    /// Detects a log disk that hangs: it returns no error, and writes wait for it.
-    fn stuck_log(&self) -> Option<(String, Duration)> {
-        let (writing, [_, folder]) = (self.writer.stats().writing, &self.folders);
-        let why = || {
-            let (folder, seconds) = (folder.display(), writing.as_secs());
-            format!("the disk of {folder} has not finished a write for {seconds} s: look for its errors with `dmesg`, and replace it")
+    /// Detects a log disk that hangs or is too slow: it returns no error, and writes wait for it.
+    fn slow_log(&self, syncs: &mut SlowSyncs) -> Option<String> {
+        let (stats, [_, folder]) = (self.writer.stats(), &self.folders);
+        let problem = match syncs.record(stats.syncs, stats.sync_micros) {
+            _ if stats.writing > STUCK_MAX => format!("has not finished a write for {} s", stats.writing.as_secs()),
+            Some(each) => format!("needs {:.1} s for each write", each.as_secs_f64()),
+            None => return None,
         };
-        (writing > STUCK_MAX).then(|| (why(), Duration::ZERO))
+        Some(format!("the disk of {} {problem}: look for its errors with `dmesg`, and replace it", folder.display()))
     }
 
     fn gauges(&self, last: &WriterStats) -> WriterStats {
@@ -143,6 +151,28 @@ impl Upkeep {
         }
         leaders.into_iter().enumerate().for_each(|(kind, count)| metrics.leaders.at(kind).set(count));
         now
+    }
+}
+
+/// Counts the slow syncs of the log since the last fast one.
+#[derive(Debug, Default)]
+struct SlowSyncs {
+    /// Number and total duration of all syncs at the last check. Unit of the duration: µs.
+    totals: (u64, u64),
+    count: u64,
+    latest: Duration,
+}
+
+impl SlowSyncs {
+    /// Records the new totals. Returns the duration of the latest syncs if too many in a row were slow.
+    fn record(&mut self, syncs: u64, micros: u64) -> Option<Duration> {
+        let before = std::mem::replace(&mut self.totals, (syncs, micros));
+        let new = syncs.saturating_sub(before.0);
+        if let Some(each) = micros.saturating_sub(before.1).checked_div(new) {
+            self.latest = Duration::from_micros(each);
+            self.count = if self.latest > SLOW_SYNC { self.count + new } else { 0 };
+        }
+        (self.count >= SLOW_SYNCS_MAX).then_some(self.latest)
     }
 }
 
@@ -202,4 +232,17 @@ pub async fn flush_loop(groups: Groups, db: DataDb, every: Duration, metrics: Me
 pub(crate) async fn blocking_flush(db: &DataDb) -> Result<(), StoreError> {
     let db = db.clone();
     spawn_blocking(move || db.flush()).await.unwrap_or(Err(StoreError::Stopped))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_slow_after_several_slow_syncs_and_until_a_fast_one() {
+        let mut syncs = SlowSyncs::default();
+        let totals = [(1, 9_000), (50, 9_100), (51, 11_100), (52, 13_100), (52, 13_100), (53, 15_100), (53, 15_100), (54, 15_101)];
+        let slow = totals.map(|(count, ms)| syncs.record(count, ms * 1_000).map(|each| each.as_secs()));
+        assert_eq!(slow, [None, None, None, None, None, Some(2), Some(2), None]);
+    }
 }

@@ -14,7 +14,7 @@ use wk_testkit::sdk::{Sdk, User};
 use crate::edits::edit;
 
 mod access;
-mod lab;
+pub(crate) mod lab;
 mod port;
 mod readers;
 mod recalls;

@@ -11,6 +11,8 @@ use wk_lifecycle::Home;
 use wk_testkit::client::{Client, Login};
 use wk_testkit::node::{Node, Options};
 
+mod stress;
+
 /// Longer than usual, because all three nodes start on one machine, next to other tests.
 const PATIENCE: Duration = Duration::from_secs(180);
 /// Held by tests that need most of the machine.
@@ -66,11 +68,16 @@ fn serves(node: &Node, id: u16) -> bool {
 
 /// Starts the nodes 1001 to 1003, and waits until each has all data. The first one serves.
 pub(crate) async fn three() -> anyhow::Result<[Node; 3]> {
+    three_with("").await
+}
+
+/// Like [`three`], with these lines in the configuration of each node.
+async fn three_with(more: &str) -> anyhow::Result<[Node; 3]> {
     let mut ports = ports();
     let mut port = || ports.next().context("a free port");
     let first_port = port()?;
-    let first = Node::start(&cluster(1001, first_port, &format!("  {TOKEN}\n"))).await?;
-    let joins = format!("  {TOKEN}\n  seed: 1001@127.0.0.1:{first_port}\n");
+    let first = Node::start(&cluster(1001, first_port, &format!("  {TOKEN}\n{more}"))).await?;
+    let joins = format!("  {TOKEN}\n  seed: 1001@127.0.0.1:{first_port}\n{more}");
     let all = [first, Node::start(&cluster(1002, port()?, &joins)).await?, Node::start(&cluster(1003, port()?, &joins)).await?];
     let whole = until("whole copies", async || {
         let nodes = nodes(&all[0]).await?;

@@ -108,7 +108,7 @@ pub fn readiness_of_copy(takes_clients: bool, table: &Table) -> Readiness {
     if blocking.is_empty() && !takes_clients {
         blocking.push(Blocking {
             component: Daemon::Gateway.to_string(),
-            state: "takes no clients: no node that serves delivers to it now".into(),
+            state: "takes no clients: no node that serves delivers to it now, or the disk of this node is too slow".into(),
         });
     }
     Readiness { status: if blocking.is_empty() { "ready" } else { "degraded" }, blocking }

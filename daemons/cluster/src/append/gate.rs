@@ -15,6 +15,7 @@ use crate::limits::STORES_AGAIN_AFTER;
 pub struct Gate {
     refusal: watch::Sender<Option<Refusal>>,
     disk_short: AtomicBool,
+    log_slow: AtomicBool,
     outage: Mutex<Outage>,
 }
 
@@ -45,7 +46,12 @@ impl Outage {
 
 impl Default for Gate {
     fn default() -> Self {
-        Self { refusal: watch::channel(None).0, disk_short: AtomicBool::new(false), outage: Mutex::default() }
+        Self {
+            refusal: watch::channel(None).0,
+            disk_short: AtomicBool::new(false),
+            log_slow: AtomicBool::new(false),
+            outage: Mutex::default(),
+        }
     }
 }
 
@@ -82,6 +88,16 @@ impl Gate {
     /// Sets whether a disk is nearly full. Returns whether this has changed.
     pub fn set_disk_short(&self, short: bool) -> bool {
         self.disk_short.swap(short, Ordering::Relaxed) != short
+    }
+
+    /// Whether the disk of the log hangs or is too slow. Then the local gateway may get no message ids.
+    pub fn log_is_slow(&self) -> bool {
+        self.log_slow.load(Ordering::Relaxed)
+    }
+
+    /// Sets whether the disk of the log is too slow. Returns whether this has changed.
+    pub fn set_log_slow(&self, slow: bool) -> bool {
+        self.log_slow.swap(slow, Ordering::Relaxed) != slow
     }
 
     /// Sets the reason why this node cannot store, and how long this may last before another node should serve.

@@ -5,7 +5,7 @@ use tokio::sync::watch;
 use wk_raft::{ApplyContext, Entry, MachineError, StateMachine};
 use wk_store::keys::{self, SysKind};
 use wk_store::{Batch, Cf, DataDb, GroupRows, StoreError};
-use wk_types::MessageId;
+use wk_types::{Bucket, MessageId};
 
 use super::cache::ChanCache;
 use super::command::{self, ChannelResult, Command, CursorChange, Misread, refuse};
@@ -21,6 +21,7 @@ use crate::limits::CONSUMER_BYTES_MAX;
 use crate::metrics::ApplyMetrics;
 use crate::node::GroupPlace;
 use crate::node::snapshot::Rows;
+use crate::retention::Reclaim;
 
 /// First channel number of a group. 0 means "no number yet".
 const FIRST_NUMBER: u64 = 1;
@@ -39,6 +40,9 @@ pub struct ChannelMachine {
     batch: Batch,
     /// Channels that the current batch trims.
     trimmed: Vec<Trimmed>,
+    /// Size in files of the messages that the current batch removes. Unit: bytes.
+    freed: Vec<(Bucket, u64)>,
+    reclaim: Option<Reclaim>,
     /// Newest journal index that readers can see.
     journal: watch::Sender<u64>,
     newest: Newest,
@@ -73,7 +77,26 @@ impl ChannelMachine {
         let cache = ChanCache::new(cache_rows);
         let overlay = Overlay::default();
         let batch = Batch::new();
-        Self { place, db, state: None, cache, overlay, batch, trimmed: Vec::new(), journal, newest, metrics }
+        Self {
+            place,
+            db,
+            state: None,
+            cache,
+            overlay,
+            batch,
+            trimmed: Vec::new(),
+            freed: Vec::new(),
+            reclaim: None,
+            journal,
+            newest,
+            metrics,
+        }
+    }
+
+    /// Reports the size of removed messages to `reclaim`. Every node applies the removal, so every node frees the space.
+    #[must_use]
+    pub fn with_reclaim(self, reclaim: Reclaim) -> Self {
+        Self { reclaim: Some(reclaim), ..self }
     }
 
     /// Returns the state, which is read from its rows at first use.
@@ -119,6 +142,9 @@ impl ChannelMachine {
         self.newest.stored(state.newest_id);
         for trimmed in self.trimmed.drain(..) {
             self.db.trimmed(trimmed.bucket, trimmed.channel, trimmed.first);
+        }
+        for (bucket, bytes) in self.freed.drain(..) {
+            self.reclaim.iter().for_each(|reclaim| reclaim.owe(bucket, bytes));
         }
         let newest = state.cursors.newest();
         self.state = Some(state);
@@ -223,6 +249,7 @@ impl ChannelMachine {
             overlay: &mut self.overlay,
             cache: &mut self.cache,
             trimmed: &mut self.trimmed,
+            freed: &mut self.freed,
             shard: (self.place.shard, self.place.shards),
         }
     }

@@ -16,6 +16,8 @@ use super::command::{Delete, Forget, Remains, Trim, answer_removed};
 use super::gone;
 use super::rows::{ChanRow, Gone, seq_u32};
 use super::store::{Overlay, channel, check_channel, touch};
+use crate::browse::Log;
+use crate::limits::INDEX_ROW_BYTES;
 
 /// Maximum number of rows that are removed individually. Larger ranges are removed by one range tombstone, which slows down nearby reads until the
 /// next compaction. Thousands of such tombstones between two flushes would add milliseconds to each read.
@@ -38,6 +40,7 @@ pub(super) struct Remover<'a> {
     pub(super) overlay: &'a mut Overlay,
     pub(super) cache: &'a mut ChanCache,
     pub(super) trimmed: &'a mut Vec<Trimmed>,
+    pub(super) freed: &'a mut Vec<(Bucket, u64)>,
     /// Shard of the group, and number of shards.
     pub(super) shard: (u16, u16),
 }
@@ -56,7 +59,9 @@ impl Remover<'_> {
                 continue;
             }
             let number = ChannelNumber(old.number);
-            removed += self.count(bucket, &old, first)?;
+            let count = self.count(bucket, &old, first)?;
+            removed += count;
+            self.free(bucket, &old, old.first_seq..first, count);
             self.remove_rows(Cf::Msg, old.first_seq..first, |seq| keys::msg(bucket, number, seq));
             if u64::from(old.gone_seq) >= old.first_seq {
                 self.remove_rows(Cf::Idx, old.first_seq..first, |seq| keys::idx_gone(bucket, number, seq));
@@ -85,6 +90,7 @@ impl Remover<'_> {
             if self.gone(bucket, &old, &(*seq..seq + 1))? > 0 {
                 continue;
             }
+            self.free(bucket, &old, *seq..seq + 1, 0);
             self.batch.delete(Cf::Msg, keys::msg(bucket, number, *seq));
             self.batch.put(Cf::Idx, keys::idx_gone(bucket, number, *seq), Gone::Deleted(*message_id).encode());
             self.overlay.delete(row.number, *seq, *message_id);
@@ -121,6 +127,12 @@ impl Remover<'_> {
         self.cache.put(&key, ChanRow::default());
         *retired = row.last_seq.max(*retired);
         Ok(answer_removed(removed))
+    }
+
+    /// Records the size in files of removed messages, and of the index rows that are removed with them.
+    fn free(&mut self, bucket: Bucket, row: &ChanRow, seqs: Range<u64>, index_rows: u64) {
+        let bytes = Log { db: self.db, bucket, row: *row }.bytes(seqs.start, seqs.end);
+        self.freed.push((bucket, bytes + INDEX_ROW_BYTES * index_rows));
     }
 
     /// Number of messages below `first`. Deleted messages and skipped numbers do not count.
@@ -201,7 +213,7 @@ mod tests {
         let overlay = &mut overlay;
         let cache = &mut cache;
         let trimmed = &mut trimmed;
-        let mut remover = Remover { db: &db, batch: &mut batch, overlay, cache, trimmed, shard: (0, 1) };
+        let mut remover = Remover { db: &db, batch: &mut batch, overlay, cache, trimmed, freed: &mut Vec::new(), shard: (0, 1) };
         let forget = Forget { kind: 8, id: "t", last_seq: 3, message_ids: Vec::new() };
         assert_eq!(remover.forget(&forget, &mut 0).expect("removed"), answer_removed(3));
         assert!(!format!("{batch:?}").contains("DeleteRange"), "{batch:?}");

@@ -6,6 +6,7 @@ use std::time::Duration;
 use wk_proto::peer::v1::State;
 use wk_types::{Incarnation, NodeId};
 
+use super::clocks::Clocks;
 use super::members::Members;
 use super::steward::Steward;
 use crate::limits::AWAY_AFTER;
@@ -49,6 +50,17 @@ impl Steward {
         let nodes = self.nodes();
         let home = nodes.agreed.members().home();
         home.is_some_and(|home| has_home(&self.links().seen(home), nodes.group.status().applied.unwrap_or(0)))
+    }
+
+    /// Whether the disk of the log is too slow for the local gateway to get message ids in time.
+    pub fn log_is_slow(&self) -> bool {
+        self.nodes().gate.log_is_slow()
+    }
+
+    /// Clocks of all members.
+    pub fn clocks(&self) -> Clocks {
+        let links = self.links();
+        Clocks::new(links.node(), links.neighbours().into_iter().map(|other| (other.node, links.seen(other.node))))
     }
 
     /// Gateway of this node, if the serving node delivers to it.

@@ -22,6 +22,7 @@ use crate::ids::Newest;
 use crate::limits::{LEADER_DEADLINE, OPEN_AT_ONCE};
 use crate::metrics::Metrics;
 use crate::node::GroupPlace;
+use crate::retention::Reclaim;
 use crate::shard::ShardMachine;
 
 /// The groups of a node could not be opened.
@@ -67,6 +68,7 @@ struct Inner {
     slot_groups: Vec<OnceLock<Group>>,
     channels: Vec<Arc<ChannelGroup>>,
     newest: Newest,
+    reclaim: Reclaim,
     content_epoch: AtomicU64,
     last_change: LastChange,
 }
@@ -108,7 +110,13 @@ impl Shards {
         let (newest, content_epoch, last_change) = (Newest::default(), AtomicU64::new(0), LastChange::default());
         // Changes of an earlier process are not known.
         last_change.record(unix_ms());
-        Self { inner: Arc::new(Inner { parts, layout, slot_groups, channels, newest, content_epoch, last_change }) }
+        let reclaim = Reclaim::new(parts.metrics.retention.owed_bytes.clone(), parts.metrics.retention.rewritten_bytes.clone());
+        Self { inner: Arc::new(Inner { parts, layout, slot_groups, channels, newest, reclaim, content_epoch, last_change }) }
+    }
+
+    /// Frees the disk space of the messages that the groups remove.
+    pub fn reclaim(&self) -> &Reclaim {
+        &self.inner.reclaim
     }
 
     pub fn last_change(&self) -> &LastChange {
@@ -207,7 +215,8 @@ impl Shards {
         let journal = channel.journal().clone();
         let newest = self.inner.newest.clone();
         let metrics = parts.metrics.channel_apply.clone();
-        let machine = ChannelMachine::new(place, parts.db.clone(), parts.cache_rows, journal, newest, metrics);
+        let machine =
+            ChannelMachine::new(place, parts.db.clone(), parts.cache_rows, journal, newest, metrics).with_reclaim(self.reclaim().clone());
         let group = open_group(parts, place.group, Box::new(machine)).await?;
         Ok((channel, group))
     }

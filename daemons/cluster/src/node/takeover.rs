@@ -27,8 +27,8 @@ use super::members::{Change, Member, Members};
 use super::steward::{Nodes, Steward, has_copy, is_close};
 use crate::ids::IdService;
 use crate::limits::{
-    ANNOUNCE_STOP_MAX, ASK_AGAIN, BACK_WITHIN, CANNOT_LEAD_MAX, LEADERLESS_MAX, STATE_EVERY, STEP_MAX, STEPS_AT_ONCE, TAKEOVER_EVERY,
-    WITHOUT_OTHERS_LEASES,
+    ANNOUNCE_STOP_MAX, ASK_AGAIN, BACK_WITHIN, CANNOT_LEAD_MAX, CLOCK_WRONG_MAX, LEADERLESS_MAX, STATE_EVERY, STEP_MAX, STEPS_AT_ONCE,
+    TAKEOVER_EVERY, WITHOUT_OTHERS_LEASES,
 };
 use candidates::{Stand, Unfit, is_late, is_lost, silence_max, stands, successors};
 
@@ -80,6 +80,8 @@ struct Watch {
     met: HashMap<NodeId, Instant>,
     /// Lost nodes whose clients were already declared lost.
     parted: HashSet<NodeId>,
+    /// Time since which the clock of this node has been wrong.
+    wrong_clock: Option<Instant>,
 }
 
 impl Takeover {
@@ -109,7 +111,8 @@ impl Takeover {
             true => gate.cannot_store().is_some(),
             false => self.steward.links().seen(id).said.is_some_and(|said| !said.cannot_store.is_empty()),
         };
-        Unfit { stores_nothing, is_to_rest: members.get(id).is_some_and(|member| member.drained) }
+        let is_to_rest = members.get(id).is_some_and(|member| member.drained);
+        Unfit { stores_nothing, is_to_rest, has_wrong_clock: self.steward.clocks().is_wrong(id) }
     }
 
     /// Runs until `stop`.
@@ -163,6 +166,7 @@ impl Takeover {
         let gone = lost(home);
         watch.gone = (gone || late).then(|| watch.gone.unwrap_or_else(Instant::now));
         let unfit = |id: NodeId| self.unfit(&members, id);
+        watch.wrong_clock = unfit(*us).has_wrong_clock.then(|| watch.wrong_clock.unwrap_or_else(Instant::now));
         let successors = successors(&members, |id| !lost(id), unfit);
         let stand = if home == *us { Stand::All } else { stands(&successors, *us, watch.gone.map(|since| since.elapsed())) };
         let mut orphans = Vec::new();
@@ -182,7 +186,7 @@ impl Takeover {
                 hand_over(stuck, *other, watch).await;
             }
             self.go_on_without(&members, lost, watch).await;
-            return self.give_way(&members, &groups).await;
+            return self.give_way(&members, &groups, watch).await;
         }
 
         watch.leads = node_group.is_leader().then(|| watch.leads.unwrap_or_else(Instant::now));
@@ -228,11 +232,12 @@ impl Takeover {
         group.leader() == Some(node) && silence(group).await.is_some_and(|silence| silence <= self.lease)
     }
 
-    /// Lets another node with all data serve, if this node stops, was drained, or cannot store.
-    async fn give_way(&self, members: &Members, groups: &[Group]) {
+    /// Lets another node with all data serve, if this node stops, was drained, cannot store, or has a wrong clock.
+    async fn give_way(&self, members: &Members, groups: &[Group], watch: &Watch) {
         let Nodes { node: us, gate, .. } = self.nodes();
         let (leaves, rests) = (self.leaves(), members.get(*us).is_some_and(|member| member.drained));
-        let ours = Unfit { stores_nothing: leaves || gate.is_out(), is_to_rest: leaves || rests };
+        let has_wrong_clock = watch.wrong_clock.is_some_and(|since| since.elapsed() > CLOCK_WRONG_MAX);
+        let ours = Unfit { stores_nothing: leaves || gate.is_out(), is_to_rest: leaves || rests, has_wrong_clock };
         if ours == Unfit::default() {
             return;
         }
@@ -242,6 +247,8 @@ impl Takeover {
         if let Some(next) = successors(members, close, unfit).first().filter(|next| unfit(**next) < ours) {
             if let Some(why) = gate.cannot_store() {
                 tracing::warn!(why, "this node cannot store: another node takes over");
+            } else if has_wrong_clock {
+                tracing::warn!("the clock of this node differs from all others: another node takes over");
             }
             self.serve(*next, members, true).await;
         }

@@ -94,7 +94,7 @@ async fn greet(shared: Arc<Shared>, mut socket: TcpStream, from: SocketAddr) -> 
             Some(seal) => seal.accept(socket).await?,
             None => (Box::new(socket), Binding::default()),
         };
-        let judge = |hello: &pb::Hello| shared.judge(hello, known.as_deref());
+        let judge = |hello: &pb::Hello| shared.judge(hello, from.ip(), known.as_deref());
         let hello = shared.side(Purpose::Unspecified, binding).answer(&mut wire, judge).await?;
         Ok::<_, HelloError>(Greeted { hello, wire, from })
     };
@@ -163,7 +163,7 @@ impl Shared {
 
     /// Decides whether a node with a valid proof may connect. `known`: ids of the nodes that `cluster.initNodes` lists at its address; `None`: there
     /// is a token, so the address does not matter.
-    fn judge(&self, hello: &pb::Hello, known: Option<&[u16]>) -> Result<(), String> {
+    fn judge(&self, hello: &pb::Hello, from: IpAddr, known: Option<&[u16]>) -> Result<(), String> {
         let (settings, node) = (&self.settings, hello.node);
         if node == u32::from(settings.node.0) {
             let cure = "give each one of its own (cluster.nodeId); if the address is that of this node itself, correct it";
@@ -187,7 +187,7 @@ impl Shared {
         if hello.cluster != ours {
             return Err(format!("node {node} belongs to another cluster than node {}", settings.node));
         }
-        self.refuse_twin(hello)?;
+        self.refuse_twin(hello, from)?;
         let stranger = self.neighbours.borrow().as_ref().is_some_and(|all| !all.iter().any(|known| u32::from(known.node.0) == node));
         if stranger {
             return Err(has_left(NodeId(u16::try_from(node).unwrap_or(0))));

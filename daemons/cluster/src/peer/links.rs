@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -19,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use wk_config::{HostPort, PeerNode, Secret};
 use wk_proto::peer::v1::{self as pb, Purpose};
 use wk_raft::{Groups, Network};
+use wk_rpc::clock::unix_ms;
 use wk_types::NodeId;
 
 use super::copy::Copies;
@@ -102,6 +104,8 @@ pub(super) struct Shared {
     pub(super) processes: Processes,
     pub(super) tunnels: Tunnels,
     pub(super) lives: Lives,
+    /// See [`Links::shift_clock`].
+    clock_shift_ms: AtomicI64,
     /// Removed when the links close. Otherwise the groups and this value would keep each other alive.
     groups: Mutex<Option<Groups>>,
     desk: OnceLock<Arc<dyn Desk>>,
@@ -151,6 +155,7 @@ impl Links {
             processes: Processes::default(),
             tunnels: Tunnels::open()?,
             lives,
+            clock_shift_ms: AtomicI64::new(0),
             groups: Mutex::default(),
             desk: OnceLock::new(),
             runtime: runtime.handle().clone(),
@@ -242,6 +247,16 @@ impl Links {
             reached.clone_into(&mut said.address);
         }
         seen
+    }
+
+    /// Fault injection for tests: shifts the clock that this node compares with those of the others.
+    pub fn shift_clock(&self, ms: i64) {
+        self.shared.clock_shift_ms.store(ms, Ordering::Relaxed);
+    }
+
+    /// Address of a second machine that claims to be this node, and is refused.
+    pub fn twin(&self, node: NodeId) -> Option<IpAddr> {
+        self.shared.lives.twin(node, std::time::Instant::now())
     }
 
     /// Configuration keys whose values differ between two nodes. Only keys that both nodes report are compared.
@@ -345,6 +360,11 @@ impl Drop for Links {
 }
 
 impl Shared {
+    /// Clock of this node. Unit: ms since 1970.
+    pub(super) fn unix_ms(&self) -> i64 {
+        unix_ms() + self.clock_shift_ms.load(Ordering::Relaxed)
+    }
+
     /// Groups that other nodes may reach. `None`: this node is still starting.
     pub(super) fn groups(&self) -> Option<Groups> {
         self.groups.lock().clone()
@@ -356,7 +376,7 @@ impl Shared {
         let connected: Vec<NodeId> = self.callers.lock().keys().copied().collect();
         let place = |node: NodeId| Some((node.0.into(), self.places.borrow().reached(node)?.to_owned()));
         let reached = connected.into_iter().filter_map(place).collect();
-        self.processes.of_us(pb::State { life: self.lives.ours, reached, ..state })
+        self.processes.of_us(pb::State { life: self.lives.ours, reached, unix_ms: self.unix_ms(), ..state })
     }
 
     /// Proposes a command of the node group for another node.

@@ -14,7 +14,6 @@ use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use wk_proto::peer::v1::{self as pb, Purpose};
 use wk_raft::{Groups, NetworkError, Replies, RpcKind};
-use wk_rpc::clock::unix_ms;
 use wk_types::NodeId;
 
 use super::frame::{self, ANSWER, APPEND, Frame, JOIN, OPERATE, REFUSED, STATE};
@@ -81,7 +80,7 @@ impl Served<'_> {
                     self.shared.hear_place(about, address.clone());
                 }
             }
-            let news = self.shared.state.lock().hear(Instant::now(), self.shared.settings.node, unix_ms(), self.node, said);
+            let news = self.shared.state.lock().hear(Instant::now(), self.shared.settings.node, self.shared.unix_ms(), self.node, said);
             if news {
                 self.shared.processes.ring();
             }

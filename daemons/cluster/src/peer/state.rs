@@ -121,10 +121,14 @@ impl State {
             Some(Other { said: before, .. }) if said.begins => goes_on(before, said),
             _ => said,
         };
-        let clock_ms = said.unix_ms.saturating_sub(unix_ms);
         let of = |said: &pb::State| (said.losses, said.met.clone());
         let news = before.is_none_or(|other| other.said.table != said.table || of(&other.said) != of(&said));
-        self.others.insert(node, Other { said, heard: now, clock_ms, hears, ended });
+        self.others.insert(node, Other { said, heard: now, clock_ms: 0, hears, ended });
+        // Silent nodes are updated too, because our own clock may have jumped since their last message.
+        for other in self.others.values_mut() {
+            let since_ms = i64::try_from(now.duration_since(other.heard).as_millis()).unwrap_or(0);
+            other.clock_ms = other.said.unix_ms.saturating_add(since_ms).saturating_sub(unix_ms);
+        }
         news
     }
 
@@ -279,5 +283,14 @@ mod tests {
         assert_eq!(state.seen(Instant::now(), node), Seen { unreached: "connection refused".into(), ..Seen::default() });
         state.forget(node);
         assert_eq!(state.seen(Instant::now(), node), Seen::default());
+    }
+
+    #[test]
+    fn a_jump_of_the_own_clock_also_changes_the_offset_of_a_silent_node() {
+        let (mut state, began, [us, silent, other]) = (State::default(), Instant::now(), [1, 2, 3].map(NodeId));
+        let at = |unix_ms| pb::State { unix_ms, ..pb::State::default() };
+        state.hear(began, us, 10_000, silent, at(10_000));
+        state.hear(began + SECOND, us, 91_000, other, at(11_000));
+        assert_eq!([silent, other].map(|node| state.seen(began + SECOND, node).clock_ms), [-80_000; 2]);
     }
 }

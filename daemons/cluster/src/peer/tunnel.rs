@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::runtime::{Builder, Handle};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use wk_proto::peer::v1::Purpose;
@@ -24,7 +24,7 @@ use wk_types::{InstanceName, NodeId};
 
 use super::links::Shared;
 use super::secure::Wire;
-use crate::limits::{TUNNEL_BYTES, TUNNELS_MAX};
+use crate::limits::{TUNNEL_BYTES, TUNNEL_HANDSHAKES_MAX, TUNNELS_MAX};
 
 /// Process on another node.
 pub type Far = (NodeId, InstanceName);
@@ -102,12 +102,16 @@ async fn serve(shared: Arc<Shared>, far: Far, listener: UnixListener) {
         Err(err) => return tracing::error!(%err, "a tunnel cannot be used"),
     };
     let mut incoming = Box::pin(wk_rpc::serve::accepted(listener));
-    while let Some(Ok(near)) = incoming.next().await {
+    // If all connections of a burst began their handshakes at once, the other node would abort most of them.
+    let handshakes = Arc::new(Semaphore::new(TUNNEL_HANDSHAKES_MAX));
+    while let Ok(handshake) = Arc::clone(&handshakes).acquire_owned().await
+        && let Some(Ok(near)) = incoming.next().await
+    {
         // If there are too many tunnels, the connection is dropped, and the client dials again.
         let Ok(room) = Arc::clone(&shared.tunnels.room).try_acquire_owned() else { continue };
         let shared = Arc::clone(&shared);
         tokio::spawn(async move {
-            let ended = lead(&shared, far, near).await;
+            let ended = lead(&shared, far, near, handshake).await;
             tracing::debug!(node = %far.0, process = %far.1, ?ended, "a tunnel has ended");
             drop(room);
         });
@@ -115,9 +119,10 @@ async fn serve(shared: Arc<Shared>, far: Far, listener: UnixListener) {
 }
 
 /// Forwards one local connection to the other node.
-async fn lead(shared: &Shared, (node, process): Far, mut near: UnixStream) -> io::Result<(u64, u64)> {
+async fn lead(shared: &Shared, (node, process): Far, mut near: UnixStream, handshake: OwnedSemaphorePermit) -> io::Result<(u64, u64)> {
     let address = shared.address_of(node).ok_or(io::ErrorKind::HostUnreachable)?;
     let wire = shared.connect_with(&address, Some(node), (Purpose::Tunnel, &process.to_string())).await;
+    drop(handshake);
     let mut wire = wire.map_err(io::Error::other)?;
     copy_bidirectional_with_sizes(&mut near, &mut wire, TUNNEL_BYTES, TUNNEL_BYTES).await
 }

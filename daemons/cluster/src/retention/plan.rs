@@ -17,10 +17,9 @@ use crate::channel::command::Trim;
 use crate::channel::gone;
 use crate::channel::read::channel_type;
 use crate::error::Refusal;
+use crate::limits::INDEX_ROW_BYTES;
 use crate::shard::keys;
 
-/// Approximate size of an index row of a message. Unit: bytes.
-const INDEX_BYTES: u64 = 40;
 /// Messages that arrive together may be stored out of id order. This is the maximum difference between the times in their ids. Unit: s.
 const ID_SPREAD_S: i64 = 60;
 
@@ -34,8 +33,6 @@ pub struct Due {
     pub first: u64,
     /// Time at which that message was stored. 0: unknown, or no message stays. Unit: s.
     pub first_s: u32,
-    /// Approximate size of the removed messages in files. Unit: bytes.
-    pub bytes: u64,
     /// Metadata changes that remove the stream events of the removed messages.
     pub events: Vec<streams::Forgotten>,
 }
@@ -61,9 +58,8 @@ impl Due {
         let kept = log.nearest(first, Direction::Forward)?.map(|(_, row)| decode_row(&row).map(|(second, _)| second));
         let second = kept.transpose().map_err(|_| StoreError::Shape { what: "message row" })?;
         let first_s = second.and_then(|second| u32::try_from(second).ok()).unwrap_or(0);
-        let bytes = taken(log, first)?;
         let events = streams::of_gone(log, &channel, first, second.map_or(now_s, |second| second.min(now_s)), open)?;
-        Ok(Some(Self { bucket: log.bucket, channel, first, first_s, bytes, events }))
+        Ok(Some(Self { bucket: log.bucket, channel, first, first_s, events }))
     }
 }
 
@@ -225,7 +221,7 @@ pub fn kept_bytes(db: &DataDb, settings: &Settings) -> Result<u64, StoreError> {
 
 /// Approximate size in files of the messages of a log below `end`, with their index rows. Unit: bytes.
 fn taken(log: &Log<'_>, end: u64) -> Result<u64, StoreError> {
-    Ok(log.bytes(log.row.first_seq, end) + INDEX_BYTES * log.count(log.row.first_seq, end)?)
+    Ok(log.bytes(log.row.first_seq, end) + INDEX_ROW_BYTES * log.count(log.row.first_seq, end)?)
 }
 
 /// A channel whose oldest messages were removed earlier.

@@ -15,7 +15,7 @@ use wk_types::features::{CHANGES, RETENTION};
 use super::plan::{Due, old_until};
 use super::streams::Forgotten;
 use super::temporary::Unused;
-use super::{Reclaim, Settings, streams};
+use super::{Settings, streams};
 use crate::append::ChannelGroup;
 use crate::browse::{self, Log};
 use crate::channel::command::{Delete, Forget, Remains, encode_delete, encode_forget, encode_recorded_delete, encode_trims, read_removed};
@@ -44,8 +44,6 @@ const STREAM: u8 = 2;
 pub struct Removal {
     pub shards: Shards,
     pub readers: Readers,
-    /// Frees the disk space afterwards.
-    pub reclaim: Reclaim,
     /// Counts removed messages, by `Why`.
     pub removed: CounterVec,
     /// Configured limits.
@@ -55,8 +53,7 @@ pub struct Removal {
 impl Removal {
     pub fn new(shards: &Shards, readers: &Readers, settings: &Settings, metrics: &RetentionMetrics) -> Self {
         let settings = Arc::new(settings.clone());
-        let reclaim = Reclaim::new(metrics.owed_bytes.clone(), metrics.rewritten_bytes.clone());
-        Self { shards: shards.clone(), readers: readers.clone(), reclaim, removed: metrics.removed.clone(), settings }
+        Self { shards: shards.clone(), readers: readers.clone(), removed: metrics.removed.clone(), settings }
     }
 
     /// Removes the oldest messages of channels in one group. Their events are removed first, so that no event outlives its message.
@@ -69,7 +66,6 @@ impl Removal {
             self.forget_streams(part.iter().flat_map(|due| &due.events)).await?;
             let trims = part.iter().map(Due::trim).collect::<Result<Vec<_>, Refusal>>()?;
             removed += self.propose(group, encode_trims(&trims), why).await?;
-            part.iter().for_each(|due| self.reclaim.owe(due.bucket, due.bytes));
         }
         Ok(removed)
     }
@@ -164,7 +160,6 @@ impl Removal {
                     encode_recorded_delete(&delete, &Remains { now_ms, records: &found.remains })
                 };
                 messages += self.propose(self.shards.channel(bucket), command, Why::Request).await?;
-                self.reclaim.owe(bucket, found.bytes);
             }
             if !forget_done(&mut request, found.done) {
                 return Ok(pb::RemovedReply { messages });
@@ -196,7 +191,6 @@ struct Deletion {
     remains: BytesMut,
     /// Streams of the messages.
     events: Vec<Forgotten>,
-    bytes: u64,
     /// Number of sequence numbers, ids and client numbers in the request that were handled.
     done: usize,
 }
@@ -220,7 +214,6 @@ impl Deletion {
             messages: rows.iter().map(|row| (row.message_seq, row.message.message_id)).collect(),
             remains,
             events,
-            bytes: reply.records.len() as u64,
             done: usize::try_from(reply.done).unwrap_or(usize::MAX),
             channel,
         })

@@ -13,6 +13,7 @@ use super::plan::{self, Look};
 use super::removal::{Removal, Why};
 use super::{Settings, guard, temporary};
 use crate::error::Refusal;
+use crate::node::Steward;
 
 /// A suspicious system clock is trusted after this time.
 const BELIEVED_AFTER: Duration = Duration::from_secs(86_400);
@@ -24,6 +25,8 @@ const JUMP_MS: i64 = 60_000;
 pub struct Walk {
     removal: Removal,
     settings: Settings,
+    /// Knows the clocks of the other nodes. `None`: this node is alone.
+    steward: Option<Steward>,
     /// 1 while nothing is removed because the clock may be wrong.
     doubtful: IntGauge,
     /// Time of the last known jump of the clock. Initially the start of this process.
@@ -46,9 +49,9 @@ enum Belief {
 }
 
 impl Walk {
-    pub fn new(removal: Removal, settings: Settings, doubtful: IntGauge) -> Self {
+    pub fn new(removal: Removal, settings: Settings, steward: Option<Steward>, doubtful: IntGauge) -> Self {
         let (set, clock) = (Instant::now(), Belief::Unknown);
-        Self { removal, settings, doubtful, set, offset_ms: offset_ms(), clock, recalled: false, pressure_s: None }
+        Self { removal, settings, steward, doubtful, set, offset_ms: offset_ms(), clock, recalled: false, pressure_s: None }
     }
 
     /// Walks until `stop`.
@@ -78,6 +81,9 @@ impl Walk {
         }
         if !self.recalled {
             self.recall(stop).await?;
+        }
+        if self.clocks_differ() {
+            return Ok(());
         }
         self.press().await?;
         let mut removed = 0;
@@ -123,7 +129,7 @@ impl Walk {
             for gap in self.read(move |db| Ok(plan::gaps(db, bucket)?)).await? {
                 self.removal.shards.db().trimmed(gap.bucket, gap.channel, gap.first);
                 if gap.bytes > 0 {
-                    self.removal.reclaim.owe(gap.bucket, gap.bytes);
+                    self.removal.shards.reclaim().owe(gap.bucket, gap.bytes);
                 }
             }
             if stop.is_cancelled() {
@@ -137,7 +143,7 @@ impl Walk {
     /// While the total size of the messages is over its limit, each walk reduces the age limit by a tenth, so that the oldest messages are removed
     /// first.
     async fn press(&mut self) -> Result<(), Refusal> {
-        let (owed, total) = (self.removal.reclaim.owed(), self.settings.total_bytes);
+        let (owed, total) = (self.removal.shards.reclaim().owed(), self.settings.total_bytes);
         let settings = self.settings.clone();
         let is_passed = move |db: &DataDb| {
             let all = [Cf::Msg, Cf::Idx].iter().map(|cf| db.range_bytes(*cf, &[], &[u8::MAX; 3])).sum::<u64>().saturating_sub(owed);
@@ -168,7 +174,22 @@ impl Walk {
         unix_ms() / 1000
     }
 
+    /// Whether retention has to wait, because the clock of another node differs from ours. Updates the gauge.
+    fn clocks_differ(&self) -> bool {
+        let differ = self.steward.as_ref().is_some_and(|steward| steward.clocks().are_far_apart());
+        if differ && self.doubtful.get() == 0 {
+            tracing::warn!("the clocks of the nodes differ: retention is paused until they agree. Run `wkctl nodes` to compare them");
+        }
+        self.doubtful.set(i64::from(differ || self.clock == Belief::Doubtful));
+        differ
+    }
+
+    /// Whether messages may be removed that were found to be too old at `now_s`.
     async fn believes_clock(&mut self, now_s: i64) -> Result<bool, Refusal> {
+        // A wrong clock may have been corrected since.
+        if self.clocks_differ() || unix_ms() + JUMP_MS < now_s * 1000 {
+            return Ok(false);
+        }
         if self.clock == Belief::Believed {
             return Ok(true);
         }

@@ -32,7 +32,7 @@ use crate::node::{Layout, Steward};
 use crate::peer::{Links, Seen};
 use crate::rpc::outlook;
 use allowed::{away, is_needed, no_other_serves, stands_still, too_thin};
-use describe::{cuts, gets_nothing, leads_to, state, waits};
+use describe::{cuts, gets_nothing, leads_to, state, twin, waits};
 
 #[derive(Debug, Clone)]
 pub struct NodesService {
@@ -149,8 +149,9 @@ impl NodesService {
                 let unlike = self.unlike(member.id, home);
                 let state =
                     pb::NodeState { unlike, no_clients, ..state(member, unasked, &seen, [cuts.clone(), waits.clone()].concat(), &ours) };
-                // This is a trouble, but no reason to wait: the copy of the node is complete, and it votes.
+                // These are troubles, but no reason to wait: the copy of the node is complete, and it votes.
                 waits.extend(leads_to(member, |id| self.seen(id).said, members.list()));
+                waits.extend(self.steward.as_ref().and_then(|steward| steward.links().twin(member.id)).map(|from| twin(&state, from)));
                 troubles.extend(outlook::troubles(&state, home.0.into(), &cuts, &waits));
                 (state, known)
             })

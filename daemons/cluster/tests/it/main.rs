@@ -25,3 +25,4 @@ mod retention;
 mod several;
 mod start;
 mod threads;
+mod unhealthy;

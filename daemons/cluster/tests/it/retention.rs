@@ -29,19 +29,19 @@ async fn write(client: &mut Client, channel: &str, numbers: impl IntoIterator<It
     places
 }
 
-async fn seqs(client: &mut Client, channel: &str) -> Vec<u64> {
+pub(crate) async fn seqs(client: &mut Client, channel: &str) -> Vec<u64> {
     let read = client.read(pb::ReadRequest { channel: Some(group(channel)), limit: 10_000, ..Default::default() }).await;
     Stored::read_all(&read.records).unwrap().iter().map(|row| row.message_seq).collect()
 }
 
-async fn removed(client: &mut Client, op: Op) -> Result<u64, pb::Error> {
+pub(crate) async fn removed(client: &mut Client, op: Op) -> Result<u64, pb::Error> {
     match client.call(op).await? {
         ReplyResult::Clear(reply) | ReplyResult::Delete(reply) => Ok(reply.messages),
         other => unreachable!("{other:?}"),
     }
 }
 
-fn clear(channel: &str, before: Option<pb::clear_request::Before>) -> Op {
+pub(crate) fn clear(channel: &str, before: Option<pb::clear_request::Before>) -> Op {
     Op::Clear(pb::ClearRequest { channel: Some(group(channel)), before })
 }
 
@@ -175,7 +175,7 @@ async fn commands_go_without_the_streams_of_their_chat() {
 }
 
 /// Moves the cursors of all groups except `held` to the end of the journal.
-async fn read_journal(client: &mut Client, held: u16) {
+pub(crate) async fn read_journal(client: &mut Client, held: u16) {
     let cursors = client.cursors().await;
     let at_end = |cursor: pb::Cursor| pb::Cursor { index: u64::MAX, ..cursor };
     let cursors = cursors.cursors.into_iter().filter(|cursor| cursor.group != u32::from(held)).map(at_end).collect();

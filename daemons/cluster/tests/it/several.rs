@@ -16,6 +16,7 @@ use wk_cluster::config::{Config, Peers};
 use wk_cluster::engine::{Engine, Stage};
 use wk_cluster::metrics::Metrics;
 use wk_cluster::peer::{Links, Settings};
+use wk_cluster::retention::Settings as Retention;
 use wk_config::{HostPort, ListenAddr, PeerNode, Secret};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
@@ -31,6 +32,7 @@ use wk_types::{NodeId, features};
 use crate::client::{Client, Text, append};
 use crate::node::Node;
 use crate::release;
+use crate::retention::{clear, removed};
 use crate::start::Daemon;
 
 const DEADLINE: Duration = Duration::from_secs(180);
@@ -420,4 +422,26 @@ async fn a_folder_of_another_cluster_is_not_served_beside_the_one_that_it_is_to_
     let other = Node::open_with(folders[1].path(), &joins).await.unwrap();
     write(&other, 101).await;
     other.close().await;
+}
+
+#[tokio::test]
+async fn a_copy_frees_the_space_of_removed_messages() {
+    let folders: [TempDir; 2] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
+    let first_port = port();
+    let first = Node::open_with(folders[0].path(), &serves(folders[0].path(), first_port)).await.unwrap();
+    // The first retention check also finds removed messages, so it is postponed.
+    let retention = Retention { hour: DEADLINE * 1_000, ..Retention::default() };
+    let copy = Node::open_with(folders[1].path(), &Config { retention, ..joins(folders[1].path(), 1002, first_port) }).await.unwrap();
+    let mut client = Client::connect(&first.socket).await;
+    let mut payload = vec![0; 500_000];
+    for id in 1..=9 {
+        getrandom::fill(&mut payload).unwrap();
+        client.append(append(&[("g", vec![Text::new(id, "ann", "", &payload)])])).await.unwrap();
+    }
+    let size = || copy.engine().db().stats().files_bytes;
+    until("a flush of all messages", async || size() > 4_500_000).await;
+    assert_eq!(removed(&mut client, clear("g", Some(pb::clear_request::Before::Seq(5)))).await, Ok(4));
+    until("a compaction on the copy", async || size() < 3_500_000).await;
+    copy.close().await;
+    first.close().await;
 }

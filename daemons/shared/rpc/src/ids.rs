@@ -87,8 +87,8 @@ impl IdSupply {
                 }
             }
             sleep(PAUSE).await;
-            // Wait until the next renewal is due, or until the ids run low.
-            let _due = timeout(ID_LEASE_RENEW.saturating_sub(at.elapsed()), shared.wanted.notified()).await;
+            // Wait until the next renewal is due, or until the ids run low. If this renewal was slow, the next one begins earlier.
+            let _due = timeout(ID_LEASE_RENEW.saturating_sub(at.elapsed() * 2), shared.wanted.notified()).await;
         }
     }
 

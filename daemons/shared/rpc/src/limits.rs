@@ -20,6 +20,8 @@ pub const CALLS_IN_FLIGHT_MAX: usize = 4096;
 pub const CONTROL_DEADLINE: Duration = Duration::from_secs(5);
 /// Deadline of a lookup.
 pub const LOOKUP_DEADLINE: Duration = Duration::from_secs(2);
+/// Deadline of a request for a lease of message ids. The lease is synced to disk first, and it is of use as long as it has not expired.
+pub const LEASE_DEADLINE: Duration = wk_types::limits::ID_LEASE;
 /// Deadline of a search in all channels. The cluster ends the search after 5 s.
 pub const SEARCH_DEADLINE: Duration = Duration::from_secs(8);
 

@@ -317,6 +317,11 @@ impl Node {
         self.wait_overall("ready").await.map(drop)
     }
 
+    /// Sets an environment variable for the next start.
+    pub fn set_env(&mut self, name: &str, value: &str) {
+        self.env.push((name.to_owned(), value.to_owned()));
+    }
+
     /// Like [`Node::restart`], without waiting.
     ///
     /// # Errors

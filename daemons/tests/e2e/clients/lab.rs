@@ -11,7 +11,7 @@ use wk_testkit::http::Api;
 use wk_testkit::node::{Node, Options};
 use wk_testkit::sink::Sink;
 
-const SECRET: &str = "0123456789abcdef0123456789abcdef";
+pub(crate) const SECRET: &str = "0123456789abcdef0123456789abcdef";
 
 /// Id and type of a channel.
 pub(super) type Channel<'a> = (&'a str, u8);
@@ -88,7 +88,7 @@ impl Lab {
 }
 
 /// Signs a token of level master for device class 0, in which `claims` replace the usual ones.
-pub(super) fn token(uid: &str, claims: &Value) -> String {
+pub(crate) fn token(uid: &str, claims: &Value) -> String {
     let now = unix_ms() / 1000;
     let usual = json!({"sub": uid, "flag": 0, "level": 1, "iat": now, "exp": now + 3600});
     wk_token::sign(&Key::new(HMAC_SHA256, SECRET.as_bytes()), &merged(usual, claims))

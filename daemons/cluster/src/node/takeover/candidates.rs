@@ -47,11 +47,13 @@ pub(crate) fn loss(Member { id, losses, .. }: &Member, seen: &Seen) -> Option<Ch
     counts.then(|| Change::Lose { node: *id, losses: losses + 1 })
 }
 
-/// Reasons why a node should not serve. The order of the fields matters: a drained node is better than one that cannot store.
+/// Reasons why a node should not serve. The order of the fields matters: a node with a wrong clock is better than a drained one, which is better than one
+/// that cannot store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Unfit {
     pub(super) stores_nothing: bool,
     pub(super) is_to_rest: bool,
+    pub(super) has_wrong_clock: bool,
 }
 
 /// Candidates to serve next, the best first. Unfit nodes come last, but may serve if no other can. `lives`: whether a node is reachable.
@@ -125,12 +127,19 @@ mod tests {
         assert_eq!(successors(&members, |_| true, fit), [two, three]);
         assert_eq!(successors(&members, |id| id != two, fit), [three]);
         let [stores_nothing, is_to_rest] =
-            [(true, false), (false, true)].map(|(stores_nothing, is_to_rest)| Unfit { stores_nothing, is_to_rest });
+            [(true, false), (false, true)].map(|(stores_nothing, is_to_rest)| Unfit { stores_nothing, is_to_rest, ..Unfit::default() });
         assert_eq!(successors(&members, |_| true, |id| if id == two { is_to_rest } else { Unfit::default() }), [three, two]);
         assert_eq!(
             successors(&members, |_| true, |id| if id == two { stores_nothing } else { is_to_rest }),
             [three, two],
             "a full disk is worse"
+        );
+        let wrong_clock = Unfit { has_wrong_clock: true, ..Unfit::default() };
+        assert_eq!(successors(&members, |_| true, |id| if id == two { wrong_clock } else { Unfit::default() }), [three, two]);
+        assert_eq!(
+            successors(&members, |_| true, |id| if id == two { is_to_rest } else { wrong_clock }),
+            [three, two],
+            "a drain is obeyed"
         );
         assert!(members.apply(Change::Serve { node: three, turn: 1, handed: false }));
         assert_eq!(successors(&members, |_| true, fit), [one, two]);

@@ -1,5 +1,7 @@
 //! Describes the state of a member for operators.
 
+use std::net::IpAddr;
+
 use wk_proto::cluster::v1 as pb;
 use wk_proto::node::v1::{Instance, State as RowState};
 use wk_proto::peer::v1::State;
@@ -39,6 +41,11 @@ pub(super) fn leads_to(member: &Member, said: impl Fn(NodeId) -> Option<State>, 
     // Several nodes may run on one machine.
     let other = all.iter().find(|other| is_at(other).as_ref() == Some(&clients)).filter(|_| is_at(member).as_ref() != Some(&clients))?;
     Some(format!("tells clients the address of node {}: set its own in `external`", other.id))
+}
+
+/// Reports a second machine with the id of a member.
+pub(super) fn twin(member: &pb::NodeState, from: IpAddr) -> String {
+    format!("runs on two machines: the one at {} is used, and the one at {from} is refused. Stop the one that is the clone", member.address)
 }
 
 /// Whether the serving node delivers to other gateways, but not to the gateway of node `id`.

@@ -40,7 +40,7 @@ pub struct Home {
     pub clients: Addresses,
     /// Number of times that the cluster lost contact with this node and dropped the sessions of its clients.
     pub losses: u32,
-    /// True when the home node delivers to the gateway of this node, so that clients can log in.
+    /// True when the home node delivers to the gateway of this node, and the local disk is fast enough, so that clients can use this node.
     pub delivers: bool,
 }
 

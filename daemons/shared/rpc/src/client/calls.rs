@@ -8,7 +8,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_types::features::RETENTION;
 
 use super::{CallError, ClusterData, Op, ReplyResult};
-use crate::limits::{CONTROL_DEADLINE, LOOKUP_DEADLINE, SEARCH_DEADLINE};
+use crate::limits::{CONTROL_DEADLINE, LEASE_DEADLINE, LOOKUP_DEADLINE, SEARCH_DEADLINE};
 
 /// Additional time for the answer to a long poll.
 const LONG_POLL_MARGIN: Duration = Duration::from_secs(2);
@@ -88,7 +88,7 @@ impl ClusterData {
     /// # Errors
     /// [`CallError`].
     pub async fn alloc_ids(&self, request: pb::AllocIdsRequest) -> Result<pb::AllocIdsReply, CallError> {
-        call!(self, AllocIds(request), LOOKUP_DEADLINE)
+        call!(self, AllocIds(request), LEASE_DEADLINE)
     }
 
     /// Returns journal entries of a group. If there are none, waits for up to `request.wait_ms`.

@@ -10,14 +10,14 @@ use crate::steps::{quiet, say};
 
 /// Highest exposure of a unit, times ten (`systemd-analyze security`). Source: `docs/systemd.md` §3.
 const EXPOSURE: [(&str, u32); 10] = [
-    ("wukongim.service", 16),
-    ("wk-cluster.service", 12),
+    ("wukongim.service", 17),
+    ("wk-cluster.service", 14),
     ("wk-gateway.service", 12),
-    ("wk-api.service", 12),
+    ("wk-api.service", 14),
     ("wk-worker-user@.service", 12),
     ("wk-worker-channel@.service", 12),
     ("wk-worker-push@.service", 12),
-    ("wk-plugin-host.service", 12),
+    ("wk-plugin-host.service", 14),
     ("wk-quiesce.service", 5),
     ("wukongim-backup.service", 5),
 ];

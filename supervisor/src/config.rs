@@ -293,10 +293,15 @@ impl Config {
     /// `json` is not a configuration.
     pub fn held(source: &Source, env: &Env, json: &str, refused: &LoadError) -> Result<Self, LoadError> {
         let (config, uid) = (wk_config::Config::from_json(json)?, rustix::process::geteuid().as_raw());
-        let held = Self::build(source, env, Loaded { config, ..Loaded::default() }, uid, usable)?;
-        let why = crate::failure::chain(refused);
+        let mut held = Self::build(source, env, Loaded { config, ..Loaded::default() }, uid, usable)?;
+        held.note_refusal(&crate::failure::chain(refused));
+        Ok(held)
+    }
+
+    /// Records why the file was refused, for the status.
+    pub fn note_refusal(&mut self, why: &str) {
         let why = why.split_whitespace().collect::<Vec<_>>().join(" ");
-        Ok(Self { refused: Some(format!("{why}; the previous configuration stays in use; correct it, then `wkctl reload`")), ..held })
+        self.refused = Some(format!("{why}; the previous configuration stays in use; correct it, then `wkctl reload`"));
     }
 
     /// Path of a daemon's program.

@@ -261,10 +261,8 @@ impl Supervisor for ControlService {
         let actor = peer::actor(&request);
         let pb::ReloadRequest { apply, dry_run } = request.into_inner();
         // Read the configuration on this thread, so that a slow disk cannot block the engine.
-        let done = match self.0.ask(|engine| engine.config()).await?.again() {
-            Err(error) => Err(crate::engine::refused(&error)),
-            Ok(config) => self.0.ask(move |engine| engine.reload(config, apply, dry_run, Some(&actor))).await?,
-        };
+        let loaded = self.0.ask(|engine| engine.config()).await?.again().map_err(|error| crate::failure::chain(&error));
+        let done = self.0.ask(move |engine| engine.reload(loaded, apply, dry_run, Some(&actor))).await?;
         Ok(Response::new(answers::reloaded(done)))
     }
 

@@ -48,7 +48,6 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::{Exit, InstanceName};
 
 pub use command::{Mark, Why};
-pub use reload::refused;
 pub use snapshot::Snapshot;
 
 use crate::config::Config;

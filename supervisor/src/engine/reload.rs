@@ -7,12 +7,15 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::{Daemon, Exit, InstanceName};
 
 use super::{Engine, Msg};
-use crate::config::{Config, LoadError};
+use crate::config::Config;
 use crate::control::roles::Actor;
 use crate::engine::blocking::blocking;
 use crate::observe::events::Cause;
 use crate::reload::{Change, Effect, diff, own, values};
 use crate::table::{Kind, Refusal, Request};
+
+/// End of the message about a refused configuration.
+const OLD_HOLDS: &str = "; the old configuration holds";
 
 impl Engine {
     /// The present configuration.
@@ -30,27 +33,39 @@ impl Engine {
 
     /// Applies the configuration that [`Self::reload_by_signal`] has read.
     pub(super) fn loaded(&mut self, loaded: Result<Box<Config>, String>) {
-        let done = loaded.and_then(|config| self.reload(*config, false, false, None).map_err(|r| r.message));
-        match done {
+        match self.reload(loaded.map(|config| *config), false, false, None) {
             Ok(done) => {
                 self.console.line(&format!("reload: {}", done.message));
                 done.warnings.iter().for_each(|warning| self.console.line(&format!("warning: {warning}")));
             }
-            Err(text) => {
-                self.event(None, "command", Cause::Reload, None, format!("configuration refused, the old one holds: {text}"));
-                self.console.line(&format!("reload refused, the old configuration holds: {text}"));
+            Err(refusal) => {
+                self.console.line(&format!("reload refused, the old configuration holds: {}", refusal.message.trim_end_matches(OLD_HOLDS)))
             }
         }
         // systemd waits for the end of the reload, whatever the result is.
         self.notifier.reloaded();
     }
 
-    /// Compares the configurations and applies the new one. If it is refused, nothing changes.
-    pub(crate) fn reload(&mut self, new: Config, apply: bool, dry_run: bool, actor: Option<&Actor>) -> Result<pb::ReloadReply, Refusal> {
+    /// Compares the configurations and applies the new one. If it is refused, the old one stays in use and the status says why.
+    /// `loaded`: the new configuration, or the reason why it could not be loaded.
+    pub(crate) fn reload(
+        &mut self,
+        loaded: Result<Config, String>,
+        apply: bool,
+        dry_run: bool,
+        actor: Option<&Actor>,
+    ) -> Result<pb::ReloadReply, Refusal> {
         if !dry_run && actor.is_some() {
             self.notifier.reloading();
         }
-        let done = self.follow(new, apply, dry_run, actor);
+        let mut done = loaded.map_err(|why| Refusal::new(Exit::BadConfig, why)).and_then(|new| self.follow(new, apply, dry_run, actor));
+        if let Some(refusal) = done.as_mut().err().filter(|refusal| refusal.exit == Exit::BadConfig) {
+            if !dry_run {
+                Arc::make_mut(&mut self.config).note_refusal(&refusal.message);
+                self.event(actor, "command", Cause::Reload, None, format!("configuration refused, the old one holds: {}", refusal.message));
+            }
+            refusal.message += OLD_HOLDS;
+        }
         if actor.is_some() {
             self.notifier.reloaded();
             // Publish first, so that a caller that asks for the status after the answer sees the change.
@@ -61,7 +76,7 @@ impl Engine {
 
     fn follow(&mut self, new: Config, apply: bool, dry_run: bool, actor: Option<&Actor>) -> Result<pb::ReloadReply, Refusal> {
         let changes = diff(&self.config.json, &new.json);
-        let new = new.holding(&own(&self.config.json)).map_err(|e| refused(&e))?;
+        let new = new.holding(&own(&self.config.json)).map_err(|e| Refusal::new(Exit::BadConfig, crate::failure::chain(&e)))?;
         new.spec.check().map_err(|e| Refusal::new(Exit::BadConfig, e.to_string()))?;
         let warnings = new.warnings.clone();
         let mut behind = self.behind(&new);
@@ -78,7 +93,7 @@ impl Engine {
             });
         }
         let followed = self.ports.follow(&self.config.public, &new.public, &mut self.notifier);
-        followed.map_err(|e| Refusal::new(Exit::BadConfig, format!("{e}; the old configuration holds")))?;
+        followed.map_err(|e| Refusal::new(Exit::BadConfig, e.to_string()))?;
         // Keep the present runtime folder, even if another base would be chosen now.
         let new = Config { runtime_dir: self.config.runtime_dir.clone(), ..new };
         self.table.reconfigure(new.spec.clone(), new.slots.clone());
@@ -142,9 +157,4 @@ fn summary(changes: &[Change], behind: &[InstanceName]) -> String {
         parts.push(format!("with the next start of the supervisor: {}", keys.join(", ")));
     }
     parts.join("; ")
-}
-
-/// Refusal of a reload whose configuration could not be loaded.
-pub fn refused(error: &LoadError) -> Refusal {
-    Refusal::new(Exit::BadConfig, format!("{}; the old configuration holds", crate::failure::chain(error)))
 }

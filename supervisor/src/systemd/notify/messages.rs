@@ -99,7 +99,8 @@ fn status(snapshot: &Snapshot) -> String {
     let wanted = snapshot.instances.iter().filter(|i| i.wanted);
     let ready = wanted.clone().filter(|i| i.state == State::Ready).count();
     let mut text = match snapshot.overall {
-        Overall::Down => "down".to_owned(),
+        // systemd calls the unit active while the supervisor runs, so `systemctl start` would do nothing.
+        Overall::Down => "down · `wkctl start` starts the daemons".to_owned(),
         Overall::Stopping => "stopping".to_owned(),
         _ => format!("{ready}/{} ready", wanted.count()),
     };
@@ -122,6 +123,9 @@ fn status(snapshot: &Snapshot) -> String {
     let restarts: u32 = snapshot.instances.iter().map(|i| i.restarts).sum();
     if restarts > 0 {
         text += &format!(" · restarts {restarts}");
+    }
+    if !snapshot.node.config_refused.is_empty() {
+        text += " · configuration file refused, see `wkctl status`";
     }
     text
 }

@@ -9,6 +9,7 @@ use std::path::Path;
 use wk_backup::Note;
 use wk_config::{Disk, Env};
 use wk_ctl::installed::{self, SUPERVISOR, TARGET, Unit};
+use wk_ctl::sets::{self, Set};
 use wk_types::{Daemon, Exit};
 
 use crate::config::{Config, Source};
@@ -60,7 +61,11 @@ pub fn run(source: &Source, env: &Env, units: &[&Path]) -> (Vec<Finding>, Option
         found.extend(bounds::look(config, &run_as));
         found.extend(bounds::files(config, &run_as));
     }
-    if run_as.unit.is_some() && installed::is_behind() {
+    let enabled = Set::enabled(units);
+    if let Some((text, next)) = sets::boot_conflict(&enabled, None) {
+        found.push(warning("units", text, next));
+    }
+    if run_as.unit.is_some() && (enabled.contains(&Set::Target) || installed::was_native()) && installed::is_behind() {
         let text = format!("{TARGET} and its sockets were generated from an older configuration");
         found.push(warning("units", text, "systemctl daemon-reload, before the target is started"));
     }

@@ -292,7 +292,7 @@ impl Supervisor for ControlService {
             logs.push(("supervisor".into(), self.0.config.own_log_path()));
         }
         let (out, lines) = mpsc::channel(STREAM_QUEUE);
-        tokio::spawn(streams::follow(logs, request.lines as usize, request.follow, out));
+        tokio::spawn(streams::follow(logs, request, out));
         Ok(Response::new(Box::pin(ReceiverStream::new(lines))))
     }
 

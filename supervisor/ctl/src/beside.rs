@@ -1,4 +1,5 @@
-//! Additional information for `wkctl status` from the cluster daemon: state of the cluster, and time of the last backup.
+//! Additional information for `wkctl status` that is not in the snapshot: state of the cluster, time of the last backup, and conflicts
+//! between systemd units.
 
 use std::path::Path;
 use std::time::Duration;
@@ -22,6 +23,8 @@ const ASKED_FOR: Duration = Duration::from_millis(500);
 pub(crate) struct Beside {
     pub(crate) backup: Option<Last>,
     pub(crate) cluster: Option<NodesReply>,
+    /// Warning about the units that the next boot starts.
+    pub(crate) units_warning: Option<String>,
 }
 
 impl Beside {
@@ -36,7 +39,11 @@ impl Beside {
         );
         let last = |reply: wk_proto::cluster::v1::StatusReply| Last { moment_ms: reply.backup_ms, bytes: reply.backup_bytes };
         let (backup, cluster) = (backup.ok().and_then(Result::ok), cluster.ok().and_then(Result::ok));
-        Self { backup: backup.map(|reply| last(reply.into_inner())), cluster: cluster.map(tonic::Response::into_inner) }
+        Self {
+            backup: backup.map(|reply| last(reply.into_inner())),
+            cluster: cluster.map(tonic::Response::into_inner),
+            units_warning: None,
+        }
     }
 
     /// Values for programs.
@@ -48,6 +55,9 @@ impl Beside {
         }
         if let Some(reply) = self.several() {
             value.insert("cluster".into(), json!(nodes::standing(reply)));
+        }
+        if let Some(warning) = &self.units_warning {
+            value.insert("units_warning".into(), warning.as_str().into());
         }
         value.into()
     }
@@ -64,6 +74,7 @@ impl Beside {
         if let Some((text, is_good)) = self.backup.map(|last| last.line(now_ms)) {
             add(&text, is_good);
         }
+        self.units_warning.iter().for_each(|warning| add(warning, false));
         lines
     }
 
@@ -83,11 +94,11 @@ mod tests {
     fn a_lost_node_stands_below_the_head_and_a_node_alone_says_nothing() {
         let lost = Trouble { node: 3, text: "is away".into(), ..Trouble::default() };
         let reply = NodesReply { outlook: "Messages are stored.".into(), troubles: vec![lost], ..NodesReply::default() };
-        let beside = Beside { backup: Some(Last { moment_ms: 0, bytes: 7 }), cluster: Some(reply) };
+        let beside = Beside { backup: Some(Last { moment_ms: 0, bytes: 7 }), cluster: Some(reply), units_warning: None };
         let text = beside.lines(Paint { on: false }, 0);
         assert!(text.starts_with("\n  Messages are stored.\n  node 3: is away\n  no backup"), "{text}");
         assert_eq!(beside.value()["cluster"]["troubles"][0]["node"], 3);
-        let alone = Beside { backup: None, cluster: Some(NodesReply::default()) };
+        let alone = Beside { cluster: Some(NodesReply::default()), ..Beside::default() };
         assert_eq!((alone.lines(Paint { on: false }, 0), alone.value()), (String::new(), json!({})));
     }
 }

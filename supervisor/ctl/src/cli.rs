@@ -2,6 +2,8 @@
 
 mod backup;
 mod endpoints;
+pub(crate) mod help;
+mod import;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,30 +14,15 @@ use wk_proto::supervisor::v1 as pb;
 
 pub(crate) use backup::{BackupArgs, RestoreArgs};
 pub(crate) use endpoints::{AlertCommand, PluginCommand, WebhookCommand};
+pub(crate) use import::ImportArgs;
 
+use crate::logs::Level;
 use crate::moment::past;
-
-const EXIT_CODES: &str = "Exit codes:
-  0  done; status: all that should run are ready
-  1  status: a daemon that should run is not ready
-  2  wrong command line          64  the request is not possible
-  3  nothing runs                69  no supervisor answers (within 5 s)
-  4  no such daemon or operation 70  internal error, or a process that cannot be killed
-  5  failed, not rolled back     75  a conflicting operation runs, try later
-  6  start failed, rolled back   77  not permitted
-  7  cancelled or superseded     78  configuration refused
-  8  roll stopped at a failure
-  9  --timeout passed; the operation continues";
-
-const IMPORT_CODES: &str = "The import continues if this command ends or the node restarts. Exit codes:
-  0  all is imported, except what the output lists            69  a server does not answer
-  5  unread messages differ, or local data conflicts          75  another import runs
-  9  interrupted; the import continues                        77  the old server refuses the token
-  64 the address is not the HTTP API of an original WuKongIM";
+use crate::scale::Resize;
 
 /// Controls a WuKongIM node.
 #[derive(Debug, Parser)]
-#[command(name = "wkctl", version, about = "Controls a WuKongIM node", max_term_width = 100, after_help = EXIT_CODES)]
+#[command(name = "wkctl", version, about = "Controls a WuKongIM node", max_term_width = 100, after_help = help::EXIT_CODES)]
 pub struct Cli {
     /// Runtime folder of the node, or the folder above it
     #[arg(long, global = true, value_name = "DIR")]
@@ -44,7 +31,7 @@ pub struct Cli {
     #[arg(long, global = true, value_name = "ID")]
     pub(crate) node: Option<u16>,
     /// Output format
-    #[arg(short, long, global = true, value_enum, default_value = "table")]
+    #[arg(short, long, global = true, value_name = "FORMAT", value_enum, default_value = "table")]
     pub(crate) output: Output,
     #[command(subcommand)]
     pub(crate) command: Command,
@@ -93,10 +80,12 @@ impl Waiting {
     }
 }
 
-/// Commands.
+/// Commands. The first paragraph of a comment is the summary in the overview ([`help`]).
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Shows the state of the daemons. Exit code 0: all that should run are ready; 1: degraded; 3: nothing runs
+    /// Shows the state of the daemons, clients and messages per second
+    ///
+    /// Exit code 0: all that should run are ready; 1: degraded; 3: nothing runs.
     Status {
         /// Daemons or instances
         names: Vec<String>,
@@ -113,9 +102,13 @@ pub(crate) enum Command {
         #[arg(long)]
         wide: bool,
     },
-    /// Shows a live view of processes by CPU use, operations and recent events
+    /// Shows a live view of the node; q ends it
+    ///
+    /// It has clients, messages per second, processes by CPU use, operations and recent events.
     Top,
-    /// Starts daemons and the daemons that they require; without names, starts all
+    /// Starts the node, or the named daemons
+    ///
+    /// Also starts the daemons that they require. Without names, starts the installed systemd unit if no supervisor runs.
     Start {
         /// Daemons or instances
         names: Vec<String>,
@@ -128,7 +121,9 @@ pub(crate) enum Command {
         #[command(flatten)]
         waiting: Waiting,
     },
-    /// Stops daemons; without names, finishes the accepted work and stops all in reverse order
+    /// Stops the node, or the named daemons
+    ///
+    /// Without names, finishes the accepted work and stops all daemons in reverse order.
     Stop {
         /// Daemons or instances
         names: Vec<String>,
@@ -150,7 +145,10 @@ pub(crate) enum Command {
         #[command(flatten)]
         waiting: Waiting,
     },
-    /// Restarts daemons one after another; without names, stops and starts the whole node
+    /// Restarts the node, or the named daemons
+    ///
+    /// Named daemons restart one after another. Without names, the whole node stops and starts, which disconnects all clients;
+    /// `wkctl roll` keeps them connected.
     Restart {
         /// Daemons or instances
         names: Vec<String>,
@@ -163,17 +161,22 @@ pub(crate) enum Command {
         /// Kill the processes at once
         #[arg(long)]
         now: bool,
+        /// Also show each step and its time when the whole node restarts
+        #[arg(short, long)]
+        verbose: bool,
         #[command(flatten)]
         waiting: Waiting,
     },
-    /// Does a rolling restart, a few processes at a time; stops at the first new one that fails (exit code 8)
+    /// Restarts daemons one by one while clients stay connected
+    ///
+    /// Stops at the first new process that fails (exit code 8).
     Roll {
         /// Daemons or instances
         names: Vec<String>,
         /// Instances of one daemon that may be down at the same time; default: 1, or as many as --surge adds
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
         max_unavailable: Option<u32>,
-        /// Add N slots to each worker pool during its roll, so that the configured number is always ready
+        /// Add N workers to each pool during its roll, so that the configured number is always ready
         #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true, value_parser = clap::value_parser!(u32).range(0..=63))]
         surge: u32,
         /// Stop after the first N instances, and print the command that continues
@@ -185,15 +188,19 @@ pub(crate) enum Command {
         #[command(flatten)]
         waiting: Waiting,
     },
-    /// Changes the number of processes of a worker pool; overrides the configuration until the configured number changes
+    /// Sets the number of workers in a pool, or adds or removes some
+    ///
+    /// The new number overrides the configuration until the configured number changes.
     Scale {
-        /// POOL=N, such as worker.channel=4
-        #[arg(value_parser = parse_scale)]
-        pool: (String, u32),
+        /// worker.push=4 sets the number, worker.push=+1 adds a worker, worker.push=-1 removes one
+        #[arg(value_name = "POOL=N")]
+        pool: Resize,
         #[command(flatten)]
         waiting: Waiting,
     },
-    /// Explains the state of an instance: root cause, last exit, log lines and restart pauses
+    /// Explains why a daemon is not ready
+    ///
+    /// Shows the root cause, the last exit, log lines and restart pauses.
     Why {
         /// Daemon or instance; default: one that keeps the node from being ready
         name: Option<String>,
@@ -209,7 +216,9 @@ pub(crate) enum Command {
         #[arg(long, value_name = "TIME", value_parser = past)]
         since: Option<u64>,
     },
-    /// Shows the last lines of the logs; the name `supervisor` selects the supervisor's own log
+    /// Shows the logs of the daemons, merged by time
+    ///
+    /// The name `supervisor` selects the supervisor's own log.
     Logs {
         /// Daemons or instances; default: all
         names: Vec<String>,
@@ -222,6 +231,9 @@ pub(crate) enum Command {
         /// Only show newer lines; takes an age or a time, as for `events`
         #[arg(long, value_name = "TIME", value_parser = past)]
         since: Option<u64>,
+        /// Only show lines of this level and more serious ones
+        #[arg(short, long, value_enum, ignore_case = true)]
+        level: Option<Level>,
     },
     /// Shows how long each daemon took in the last start
     Analyze {
@@ -238,7 +250,9 @@ pub(crate) enum Command {
         #[arg(long)]
         live: bool,
     },
-    /// Reloads the configuration; policies, deadlines and pool sizes apply at once, other keys when their daemons restart
+    /// Reads the configuration again
+    ///
+    /// Policies, deadlines and pool sizes apply at once, other keys when their daemons restart.
     Reload {
         /// Also do a rolling restart of the daemons that read a changed key
         #[arg(long)]
@@ -246,8 +260,13 @@ pub(crate) enum Command {
         /// Only show what would change
         #[arg(long)]
         dry_run: bool,
+        /// Process id of the supervisor, for ExecReload= of its systemd unit
+        #[arg(long, hide = true)]
+        pid: Option<u32>,
     },
-    /// Puts instances on hold: they are not restarted, not killed when they hang, and skipped by rolls
+    /// Keeps daemons from being restarted
+    ///
+    /// Instances on hold are not restarted, not killed when they hang, and skipped by rolls.
     Hold {
         /// Daemons or instances
         #[arg(required = true)]
@@ -259,13 +278,15 @@ pub(crate) enum Command {
         #[arg(required = true)]
         names: Vec<String>,
     },
-    /// Resets the crash history, and at once starts instances that have failed or wait for a restart
+    /// Forgets crashes, and starts failed daemons at once
+    ///
+    /// Also starts instances that wait for a restart.
     Reset {
         /// Daemons or instances
         #[arg(required = true)]
         names: Vec<String>,
     },
-    /// Sends a signal
+    /// Sends a signal to a daemon
     Signal {
         /// Daemon or instance
         name: String,
@@ -281,13 +302,19 @@ pub(crate) enum Command {
     /// Writes a backup of the running node to one file
     #[command(after_help = backup::BACKUP_CODES)]
     Backup(BackupArgs),
-    /// Restores a backup into the empty data folder of a stopped node, or checks that a backup is intact
+    /// Restores a backup, or checks that it is intact
+    ///
+    /// The node must be stopped, and its data folder must be empty.
     #[command(after_help = backup::RESTORE_CODES)]
     Restore(RestoreArgs),
-    /// Imports users, channels and messages from a running original WuKongIM 2.2; a second run imports what is new
-    #[command(after_help = IMPORT_CODES)]
+    /// Imports the data of a running original WuKongIM 2.2
+    ///
+    /// Imports users, channels and messages. A second run imports what is new.
+    #[command(after_help = import::IMPORT_CODES)]
     Import(ImportArgs),
-    /// Shows the nodes of the cluster, how complete their copies are, and any problems
+    /// Shows, drains or removes the nodes of the cluster
+    ///
+    /// Without a command, shows the nodes, how complete their copies are, and any problems.
     Nodes {
         #[command(subcommand)]
         command: Option<NodesCommand>,
@@ -297,7 +324,9 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: ConversationsCommand,
     },
-    /// Lists plugins with their state, version, calls, latency and last log lines
+    /// Lists plugins with their state
+    ///
+    /// Also shows their version, calls, latency and last log lines.
     Plugins,
     /// Installs, configures, stops or removes a plugin
     Plugin {
@@ -311,24 +340,26 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: WebhookCommand,
     },
-    /// Lists the receivers of alerts, and whether delivery to them works
+    /// Lists the receivers of alerts, and whether delivery works
     Alerts,
     /// Tests a receiver of alerts
     Alert {
         #[command(subcommand)]
         command: AlertCommand,
     },
-    /// Manages access to the manager, the web pages for operators on port 5300
+    /// Manages access to the web pages for operators (port 5300)
     Manager {
         #[command(subcommand)]
         command: ManagerCommand,
     },
-    /// Replaces the running supervisor with the installed binary; all daemons keep running
+    /// Replaces the supervisor with the installed program
+    ///
+    /// All daemons keep running.
     Reexec,
     /// Before a node of systemd units stops, refuses new work and finishes the accepted work. Run by wk-quiesce.service
     #[command(hide = true)]
     Quiesce,
-    /// Prints the metrics of the supervisor and all daemons in Prometheus text format
+    /// Prints the metrics of all processes in Prometheus text format
     Metrics,
     /// Prints a completion script
     Completion {
@@ -381,28 +412,6 @@ pub(crate) enum OpCommand {
         /// Number of the operation
         id: u64,
     },
-}
-
-/// Arguments of `wkctl import`.
-#[derive(Debug, Clone, clap::Args)]
-pub(crate) struct ImportArgs {
-    /// HTTP API of the old server: http://old-server:5001. If omitted, shows the progress of the running import
-    pub(crate) address: Option<String>,
-    /// `managerToken` of the old server, if it has one; it is safer to set the variable WK_IMPORT_TOKEN
-    #[arg(long, value_name = "TOKEN")]
-    pub(crate) token: Option<String>,
-    /// Only show what the old server has, how long the import would take, and what it would leave out
-    #[arg(long)]
-    pub(crate) dry_run: bool,
-    /// Keep the channels closed for writing, until an import runs without this option
-    #[arg(long, conflicts_with = "dry_run")]
-    pub(crate) hold: bool,
-    /// Number of parallel requests to the old server
-    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=64))]
-    pub(crate) parallel: u32,
-    /// Stop the running import and open all channels for writing; imported data is kept
-    #[arg(long, conflicts_with_all = ["address", "token", "dry_run", "hold"])]
-    pub(crate) stop: bool,
 }
 
 /// Commands about the nodes of a cluster.
@@ -470,11 +479,6 @@ pub enum GraphFormat {
     Dot,
     /// Mermaid, for documents
     Mermaid,
-}
-
-fn parse_scale(text: &str) -> Result<(String, u32), String> {
-    let (pool, count) = text.split_once('=').ok_or("expected POOL=N, such as worker.channel=4")?;
-    Ok((pool.to_owned(), count.parse().map_err(|_| format!("{count:?} is not a number of processes"))?))
 }
 
 fn parse_signal(text: &str) -> Result<i32, String> {

@@ -12,7 +12,7 @@ use wk_types::Exit;
 use crate::failure::Failure;
 use crate::installed::is_installed;
 use crate::patient::Client;
-use crate::systemctl::is_native;
+use crate::sets::{Set, Sets};
 
 const SOCKET: &str = "control.sock";
 
@@ -21,13 +21,13 @@ fn next_step(native: bool, installed: bool) -> &'static str {
     match (native, installed) {
         // A start of the supervisor would stop these daemons.
         (true, _) => "daemons of this machine run as systemd units: for those call wkctl without --node and --runtime",
-        (false, true) => "start it with `systemctl start wukongim` (or each daemon as a unit: `systemctl start wukongim.target`)",
+        (false, true) => "start the node with `wkctl start` or `systemctl start wukongim`",
         (false, false) => "start one with `scripts/up`, or `wksupervisor run --config FILE`",
     }
 }
 
 fn next() -> &'static str {
-    next_step(is_native(), is_installed())
+    next_step(Sets::query().in_use() == Set::Target, is_installed())
 }
 
 /// Finds the runtime folder of the node from `--runtime` or `--node`. Without these options, chooses the only running node.
@@ -65,6 +65,12 @@ pub(crate) fn node_dir(runtime: Option<&Path>, node: Option<u16>, env: &Env) -> 
             Err(Failure::new(Exit::Usage, format!("several nodes run, choose one with --node or --runtime: {}", list.join(", "))))
         }
     }
+}
+
+/// Runtime folder of the supervisor with this pid, which has the lock file in it open. `None` if this user cannot see its files.
+pub(crate) fn dir_of_process(pid: u32) -> Option<PathBuf> {
+    let files = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten().filter_map(|fd| fs::read_link(fd.path()).ok());
+    files.filter(|file| file.ends_with("lock")).filter_map(|file| Some(file.parent()?.to_owned())).find(|dir| dir.join(SOCKET).exists())
 }
 
 /// Folders with a control socket on which a supervisor listens, one level below the bases. Also returns the first folder that this user

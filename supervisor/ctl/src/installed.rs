@@ -32,6 +32,8 @@ pub const BOOTED: &str = "/run/systemd/system";
 pub const NATIVE_MARK: &str = "units";
 /// Base of the runtime folder for the packaged units.
 pub const RUNTIME_BASE: &str = "/run/wukongim";
+/// File in the runtime folder in which a supervisor saves the configuration that it uses.
+pub const SAVED_CONFIG: &str = "config";
 
 /// A unit file and its drop-ins.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -10,12 +10,14 @@
 pub mod graph;
 pub mod installed;
 pub mod limits;
+pub mod logs;
 mod manager;
 pub mod names;
 mod nodes;
 pub mod paint;
 pub mod quiesce;
 pub mod report;
+pub mod sets;
 pub mod usage;
 pub mod words;
 
@@ -32,6 +34,7 @@ mod failure;
 mod find;
 mod import;
 mod json;
+mod live;
 mod moment;
 mod ops;
 mod patient;
@@ -40,12 +43,15 @@ mod plugins;
 mod reexec;
 mod restore;
 mod run;
+mod scale;
 mod screen;
+mod service;
 mod status;
 mod systemctl;
 mod systemd;
 mod table;
 mod text;
+mod traffic;
 mod webhooks;
 mod why;
 

@@ -2,6 +2,8 @@
 
 use wk_types::{Daemon, InstanceName, Pool};
 
+use crate::limits::SLOTS_MAX;
+
 /// Largest distance between a typed name and a suggested one. Unit: edits.
 const NEAR: usize = 3;
 /// Maximum number of names to suggest.
@@ -13,6 +15,14 @@ pub fn unit(name: InstanceName) -> String {
         Daemon::Worker(_) => format!("wk-{}@{}.service", name.daemon.file_name(), name.slot),
         daemon => format!("wk-{}.service", daemon.file_name()),
     }
+}
+
+/// Instance of a unit. `None` for other units.
+pub(crate) fn of_unit(unit: &str) -> Option<InstanceName> {
+    let name = unit.strip_prefix("wk-")?.strip_suffix(".service")?;
+    let (file, slot) = name.split_once('@').unwrap_or((name, "0"));
+    let daemon = Daemon::ALL.into_iter().find(|d| d.file_name() == file)?;
+    Some(InstanceName { daemon, slot: slot.parse().ok()? })
 }
 
 /// All valid names for these instances: daemons, `worker` for all pools, and the instances themselves.
@@ -77,6 +87,16 @@ pub fn no_pool(name: &str) -> String {
         return format!("{name} cannot be scaled; these pools can: {}", pools.join(", "));
     }
     unknown(name, &pools)
+}
+
+/// Message about the size of a pool.
+pub fn pool_size(pool: Daemon, workers: u16) -> String {
+    format!("{pool} has {workers} worker{}", if workers == 1 { "" } else { "s" })
+}
+
+/// Message about a size that no pool can have.
+pub fn size_out_of_range(pool: Daemon) -> String {
+    format!("the number is out of range: {pool} can have 1 to {SLOTS_MAX} workers")
 }
 
 #[cfg(test)]

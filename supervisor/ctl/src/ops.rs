@@ -19,7 +19,11 @@ use crate::{json, plan};
 pub(crate) enum Ask {
     Start(pb::OpRequest),
     Stop(pb::OpRequest),
-    Restart(pb::OpRequest),
+    Restart {
+        request: pb::OpRequest,
+        /// Whether a restart of the whole node shows each step and its time.
+        verbose: bool,
+    },
     Roll(pb::OpRequest),
     Scale(pb::ScaleRequest),
     /// Follow an operation that is already running.
@@ -31,7 +35,7 @@ impl Ask {
         let (kind, op, scale) = match self {
             Self::Start(r) => ("start", Some(r), None),
             Self::Stop(r) => ("stop", Some(r), None),
-            Self::Restart(r) => ("restart", Some(r), None),
+            Self::Restart { request, .. } => ("restart", Some(request), None),
             Self::Roll(r) => ("roll", Some(r), None),
             Self::Scale(r) => ("scale", None, Some(r)),
             Self::Wait(_) => ("", None, None),
@@ -65,16 +69,21 @@ pub(crate) async fn run(mut client: Client, ask: Ask, waiting: &Waiting, output:
 }
 
 async fn follow(mut client: Client, ask: Ask, output: Output, op: &mut u64) -> Result<Exit, Failure> {
-    if output == Output::Table && matches!(ask, Ask::Restart(_) | Ask::Roll(_)) {
+    let restarts_all = output == Output::Table && matches!(&ask, Ask::Restart { request, .. } if request.names.is_empty());
+    // A restart of the whole node has many steps. They are only printed if it fails.
+    let is_brief = restarts_all && matches!(ask, Ask::Restart { verbose: false, .. });
+    let mut steps = Vec::new();
+    if output == Output::Table && matches!(ask, Ask::Restart { .. } | Ask::Roll(_)) {
         let plan = client.plan(ask.clone().into_plan()).await?.into_inner();
         if let Some(text) = report::disconnects(&plan) {
-            writeln!(io::stdout(), "{text}")?;
+            let tip = if restarts_all { "\n`wkctl roll` restarts the daemons one by one, and clients stay connected" } else { "" };
+            writeln!(io::stdout(), "{text}{tip}")?;
         }
     }
     let events: Result<Response<Streaming<pb::OpEvent>>, tonic::Status> = match ask {
         Ask::Start(request) => client.start(request).await,
         Ask::Stop(request) => client.stop(request).await,
-        Ask::Restart(request) => client.restart(request).await,
+        Ask::Restart { request, .. } => client.restart(request).await,
         Ask::Roll(request) => client.roll(request).await,
         Ask::Scale(request) => client.scale(request).await,
         Ask::Wait(op) => client.wait_op(pb::OpId { op }).await,
@@ -100,8 +109,15 @@ async fn follow(mut client: Client, ask: Ask, output: Output, op: &mut u64) -> R
         match event.end {
             None if !event.held_up_by.is_empty() => progress.held_up(event.at_us, &event.held_up_by)?,
             None if event.text.is_empty() => {}
-            None => progress.line(&format!("{:>10} ms  {:<18} {}", report::ms(event.at_us), event.instance, event.text))?,
+            None if is_brief => steps.push(step(&event)),
+            None => progress.line(&step(&event))?,
+            Some(End::Done(end)) if is_brief && end.code == 0 => {
+                // Of each table, print only the line with the totals.
+                report::end_text(&end).split("\n\n").filter_map(|table| table.lines().last()).try_for_each(|line| progress.line(line))?;
+                return json::done(output, &end.message);
+            }
             Some(End::Done(end)) => {
+                steps.iter().try_for_each(|step| progress.line(step))?;
                 progress.clear()?;
                 return finish(&end, output);
             }
@@ -109,6 +125,10 @@ async fn follow(mut client: Client, ask: Ask, output: Output, op: &mut u64) -> R
     }
     progress.clear()?;
     Err(Failure::new(Exit::Unreachable, "the supervisor ended before the operation did"))
+}
+
+fn step(event: &pb::OpEvent) -> String {
+    format!("{:>10} ms  {:<18} {}", report::ms(event.at_us), event.instance, event.text)
 }
 
 /// Progress line that says which instances the operation waits for. On a terminal it stays at the bottom; otherwise a line is printed for

@@ -3,6 +3,7 @@
 
 mod input;
 mod places;
+mod running;
 mod staged;
 
 use std::collections::BTreeSet;
@@ -39,8 +40,9 @@ pub fn awaits_first_start(data: &Path) -> bool {
 }
 
 /// Restores or checks a backup.
-pub(crate) async fn run(args: &RestoreArgs, output: Output, env: &Env) -> Result<Exit, Failure> {
-    let places = if args.check { None } else { Some(Places::of(args.config.as_deref(), args.data.as_deref(), env)?) };
+pub(crate) async fn run(args: &RestoreArgs, runtime: Option<&Path>, output: Output, env: &Env) -> Result<Exit, Failure> {
+    let mut places = if args.check { None } else { Some(Places::of(args.config.as_deref(), args.data.as_deref(), env)?) };
+    places.iter_mut().for_each(|places| places.runtime.extend(runtime.map(Path::to_owned)));
     let args = args.clone();
     let stop = Arc::new(AtomicBool::new(false));
     let mut ends = Ends::new()?;
@@ -126,6 +128,7 @@ fn may_begin(newest: &Manifest, places: &Places, bytes_of_all: u64, now_ms: u64)
             "the clock of this machine says {now}, and the backup is of {then}: set the clock, or message ids would repeat"
         ));
     }
+    running::refuse(places)?;
     places.look()?;
     match Disk::of(&places.data) {
         Ok(disk) if disk.free < bytes_of_all => {
@@ -203,6 +206,8 @@ fn restore(inputs: Inputs, places: &Places, how: How, output: Output, stop: &Ato
     let protections = if how.other_settings { Vec::new() } else { protections(&newest, &staged) };
     let note = Note { moment_ms: newest.moment_ms, ids_ms: newest.ids_ms, cluster: newest.cluster.clone(), salvage: repair, protections };
     staged.note(&note)?;
+    // Unpacking can take hours, and somebody may have started the node in the meantime.
+    running::refuse(places)?;
     let (settings, beside) = staged.publish(places)?;
     tell(places, &note, settings, beside, &lost, output)?;
     // A script must not mistake the salvaged part for the whole.

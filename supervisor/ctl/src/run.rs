@@ -2,26 +2,28 @@
 
 use std::io::{self, Write};
 use std::path::Path;
+use std::time::Instant;
 
-use clap::{CommandFactory, Parser};
+use clap::CommandFactory;
 use wk_config::Env;
 use wk_proto::supervisor::v1 as pb;
 use wk_rpc::clock::unix_ms;
 use wk_types::Exit;
 
 use crate::beside::Beside;
-use crate::cli::{Cli, Command, ConversationsCommand, ManagerCommand, OpCommand, Output, Waiting};
+use crate::cli::{Cli, Command, ConversationsCommand, ManagerCommand, OpCommand, Output, Waiting, help};
 use crate::failure::{self, Failure};
+use crate::installed::SUPERVISOR;
 use crate::ops::Ask;
 use crate::patient::{ANSWER_WITHIN, Client};
 use crate::{
-    alerts, analyze, backup, complete, conversations, events, find, graph, import, json, manager, nodes, ops, plugins, reexec, restore,
-    status, systemd, webhooks, why,
+    alerts, analyze, backup, complete, conversations, events, find, graph, import, json, logs, manager, nodes, ops, plugins, reexec,
+    restore, service, status, systemd, webhooks, why,
 };
 
 /// Runs one command. Returns an exit code of the table in `docs/operate.md`.
 pub fn main(env: &Env) -> u8 {
-    let cli = Cli::parse();
+    let cli = help::parse(&std::env::args_os().collect::<Vec<_>>()).unwrap_or_else(|error| error.exit());
     let output = cli.output;
     let ran = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -43,7 +45,10 @@ pub fn main(env: &Env) -> u8 {
 }
 
 async fn run(cli: Cli, env: &Env) -> Result<Exit, Failure> {
-    let Cli { runtime, node, output, command } = cli;
+    let Cli { mut runtime, node, output, mut command } = cli;
+    if let Command::Reload { pid: Some(pid), .. } = command {
+        runtime = runtime.or_else(|| find::dir_of_process(pid));
+    }
     match &command {
         Command::Quiesce => return systemd::quiesce::run(runtime.as_deref(), env).await,
         Command::Complete { breaks, line } => return complete::run(line, breaks.as_deref(), env).await,
@@ -52,7 +57,7 @@ async fn run(cli: Cli, env: &Env) -> Result<Exit, Failure> {
         }
         Command::Nodes { command } => return nodes::run(command.as_ref(), (runtime.as_deref(), node), output, env).await,
         Command::Backup(args) => return backup::run(args, runtime.as_deref(), node, output, env).await,
-        Command::Restore(args) => return restore::run(args, output, env).await,
+        Command::Restore(args) => return restore::run(args, runtime.as_deref(), output, env).await,
         Command::Import(args) => return import::run(args, runtime.as_deref(), node, output, env).await,
         Command::Plugins => return plugins::list(plugins::host(runtime.as_deref(), node, env).await?, output, status::paint(env)).await,
         Command::Plugin { command } => {
@@ -74,7 +79,7 @@ async fn run(cli: Cli, env: &Env) -> Result<Exit, Failure> {
     if of_a_node && systemd::applies(runtime.as_deref(), node, env) {
         return systemd::run(command, output, env).await;
     }
-    match &command {
+    match &mut command {
         Command::Completion { shell } => {
             write!(io::stdout(), "{}", complete::script(*shell))?;
             return Ok(Exit::Done);
@@ -82,6 +87,21 @@ async fn run(cli: Cli, env: &Env) -> Result<Exit, Failure> {
         Command::Man { dir } => return write_man(&Cli::command(), dir),
         Command::Stop { names, supervisor: true, .. } if !names.is_empty() => {
             return Err(Failure::new(Exit::Usage, "--supervisor stops everything, so it takes no names"));
+        }
+        Command::Start { names, no_rollback: false, keep_going: false, waiting }
+            if names.is_empty() && service::needs_start(runtime.as_deref(), node, env) =>
+        {
+            let began = Instant::now();
+            let supervisor = service::start(waiting).await?;
+            if waiting.dry_run {
+                return Ok(Exit::Done);
+            }
+            // Continue with a normal start, which waits for the optional daemons too.
+            runtime = supervisor.and_then(find::dir_of_process).or(runtime);
+            waiting.timeout = waiting.timeout.map(|timeout| timeout.saturating_sub(began.elapsed()));
+            if output == Output::Table {
+                writeln!(io::stdout(), "started {SUPERVISOR}")?;
+            }
         }
         _ => {}
     }
@@ -103,11 +123,11 @@ async fn ask(mut client: Client, command: Command, dir: &Path, output: Output, e
         }
         Command::Stop { names, cascade, force_alone, fast, now, supervisor, waiting } => {
             let request = pb::OpRequest { names, cascade, force_alone, fast, now, supervisor_too: supervisor, ..waiting.request() };
-            ops::run(client, Ask::Stop(request), &waiting, output).await
+            stop(client, request, &waiting, output).await
         }
-        Command::Restart { names, cascade, fast, now, waiting } => {
+        Command::Restart { names, cascade, fast, now, verbose, waiting } => {
             let request = pb::OpRequest { names, cascade, fast, now, ..waiting.request() };
-            ops::run(client, Ask::Restart(request), &waiting, output).await
+            ops::run(client, Ask::Restart { request, verbose }, &waiting, output).await
         }
         Command::Roll { names, max_unavailable, surge, canary, min_ready, waiting } => {
             let min_ready_ms = u64::try_from(min_ready.as_millis()).unwrap_or(u64::MAX).max(1);
@@ -115,9 +135,10 @@ async fn ask(mut client: Client, command: Command, dir: &Path, output: Output, e
             let request = pb::OpRequest { names, max_unavailable, surge, canary, min_ready_ms, ..waiting.request() };
             ops::run(client, Ask::Roll(request), &waiting, output).await
         }
-        Command::Scale { pool: (daemon, replicas), waiting } => {
+        Command::Scale { pool, waiting } => {
+            let replicas = pool.size(&mut client).await?;
             let pb::OpRequest { idempotency_key, no_wait, cancel_on_disconnect, .. } = waiting.request();
-            let request = pb::ScaleRequest { daemon, replicas, idempotency_key, no_wait, cancel_on_disconnect };
+            let request = pb::ScaleRequest { daemon: pool.pool, replicas, idempotency_key, no_wait, cancel_on_disconnect };
             ops::run(client, Ask::Scale(request), &waiting, output).await
         }
         Command::Op { command: OpCommand::Wait { id, timeout } } => {
@@ -136,8 +157,8 @@ async fn ask(mut client: Client, command: Command, dir: &Path, output: Output, e
             let since_ms = since.map_or(0, |at| u64::try_from(unix_ms()).unwrap_or(0).saturating_sub(at).max(1));
             events::run(client, pb::EventsRequest { since_ms, follow, names }, output, paint).await
         }
-        Command::Logs { names, follow, lines, since } => {
-            events::logs(client, pb::LogsRequest { names, lines, follow }, since, output).await
+        Command::Logs { names, follow, lines, since, level } => {
+            logs::run(client, logs::Query { names, follow, lines, since, level }, output).await
         }
         Command::Analyze { view } => analyze::run(client, view, output).await,
         Command::Graph { format, live } => {
@@ -145,7 +166,7 @@ async fn ask(mut client: Client, command: Command, dir: &Path, output: Output, e
             let names = graph.nodes.iter().map(|n| n.daemon.as_str()).collect();
             json::print(output, &json::of(&graph), names, || graph::draw(&graph, format, live, paint))
         }
-        Command::Reload { apply, dry_run } => reload(client, apply, dry_run, output).await,
+        Command::Reload { apply, dry_run, .. } => reload(client, apply, dry_run, output).await,
         Command::Hold { names } => done(&client.hold(pb::HoldRequest { names, on: true }).await?.into_inner(), output),
         Command::Unhold { names } => done(&client.hold(pb::HoldRequest { names, on: false }).await?.into_inner(), output),
         Command::Reset { names } => done(&client.reset(pb::NamesRequest { names }).await?.into_inner(), output),
@@ -161,6 +182,20 @@ async fn ask(mut client: Client, command: Command, dir: &Path, output: Output, e
         }
         _ => Ok(Exit::Done),
     }
+}
+
+async fn stop(mut client: Client, request: pb::OpRequest, waiting: &Waiting, output: Output) -> Result<Exit, Failure> {
+    if !request.names.is_empty() || waiting.dry_run {
+        return ops::run(client, Ask::Stop(request), waiting, output).await;
+    }
+    let (supervisor, supervisor_ends) = (client.hello(pb::HelloRequest::default()).await?.into_inner().pid, request.supervisor_too);
+    let exit = ops::run(client, Ask::Stop(request), waiting, output).await?;
+    if supervisor_ends {
+        service::wait_for_exit(supervisor).await;
+    } else if output == Output::Table {
+        writeln!(io::stdout(), "{}", service::after_stop(supervisor))?;
+    }
+    Ok(exit)
 }
 
 fn done(reply: &pb::CommandReply, output: Output) -> Result<Exit, Failure> {

@@ -1,6 +1,6 @@
-//! Redraws a view in place, and restores the terminal at the end.
+//! Size of the terminal, and text that fits into it.
 
-use std::io::{self, IsTerminal, Write};
+use std::io;
 
 /// Columns of the terminal. `None`: standard output is not a terminal.
 pub(crate) fn width() -> Option<usize> {
@@ -60,55 +60,6 @@ pub(crate) fn fit(line: &str, width: usize) -> String {
     }
     text.push('…');
     text
-}
-
-/// A view that is redrawn in place. Without a terminal, the whole view is printed again after each change.
-#[derive(Debug)]
-pub(crate) struct Screen {
-    terminal: bool,
-    last: String,
-}
-
-impl Screen {
-    pub(crate) fn open() -> io::Result<Self> {
-        let terminal = io::stdout().is_terminal();
-        if terminal {
-            // Use the alternate screen and hide the cursor. The old content comes back at the end.
-            write!(io::stdout(), "\x1b[?1049h\x1b[?25l")?;
-        }
-        Ok(Self { terminal, last: String::new() })
-    }
-
-    /// Draws the view, cut to the height of the terminal.
-    pub(crate) fn draw(&mut self, picture: &str) -> io::Result<()> {
-        if picture == self.last {
-            return Ok(());
-        }
-        let mut out = io::stdout().lock();
-        if self.terminal {
-            let rows = height().unwrap_or(usize::MAX);
-            // Cut long lines, because a wrapped line would push others off the screen.
-            let columns = width().unwrap_or(usize::MAX);
-            let lines: Vec<String> = picture.lines().take(rows).map(|l| fit(l, columns)).collect();
-            // Overwrite the old picture line by line, and clear the rest of each line. This avoids flicker.
-            write!(out, "\x1b[H{}\x1b[K\x1b[J", lines.join("\x1b[K\r\n"))?;
-        } else {
-            writeln!(out, "{picture}")?;
-        }
-        out.flush()?;
-        picture.clone_into(&mut self.last);
-        Ok(())
-    }
-}
-
-impl Drop for Screen {
-    fn drop(&mut self) {
-        if self.terminal {
-            // A write error means that the terminal is gone, so it need not be restored.
-            let mut out = io::stdout();
-            write!(out, "\x1b[?25h\x1b[?1049l").and_then(|()| out.flush()).unwrap_or_default();
-        }
-    }
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
 //! `wkctl status` and `wkctl top`: what they show, how often, and the exit code.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
-use tokio::signal::unix::{SignalKind, signal};
 use wk_config::Env;
 use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1 as pb;
@@ -15,11 +15,13 @@ use crate::beside::Beside;
 use crate::cli::Output;
 use crate::failure::Failure;
 use crate::json;
+use crate::live::Live;
 use crate::names;
 use crate::paint::Paint;
 use crate::patient::Client;
-use crate::screen::Screen;
+use crate::sets::{self, Set};
 use crate::table::{self, Look};
+use crate::traffic::Meter;
 
 /// Redraw at least this often, so that ages and CPU use stay up to date.
 const REDRAW_EVERY: Duration = Duration::from_secs(1);
@@ -39,18 +41,28 @@ pub(crate) struct Ask {
     pub(crate) beside: Beside,
 }
 
+impl Ask {
+    fn shows_traffic(&self) -> bool {
+        self.output == Output::Table && self.names.is_empty()
+    }
+}
+
 /// Colours for a terminal, unless `NO_COLOR` is set.
 pub(crate) fn paint(env: &Env) -> Paint {
     Paint { on: io::stdout().is_terminal() && env.get("NO_COLOR").is_none_or(str::is_empty) }
 }
 
-pub(crate) async fn run(mut client: Client, ask: Ask, env: &Env) -> Result<Exit, Failure> {
+pub(crate) async fn run(mut client: Client, mut ask: Ask, env: &Env) -> Result<Exit, Failure> {
     let look = Look { paint: paint(env), wide: ask.wide, width: crate::screen::width() };
     if ask.watch {
         return watch(client, &ask, look).await;
     }
     let snapshot = fetch(&mut client, &ask).await?;
-    writeln!(io::stdout(), "{}", text(&snapshot, &ask, look))?;
+    if sets::is_in_service(snapshot.supervisor_pid) {
+        ask.beside.units_warning = sets::warning(Some(Set::Service));
+    }
+    let traffic = if ask.shows_traffic() && snapshot.admitted { Some(Meter::start(client).await.line().await) } else { None };
+    writeln!(io::stdout(), "{}", text(&snapshot, &ask, look, traffic))?;
     Ok(exit(&snapshot, !ask.names.is_empty()))
 }
 
@@ -68,26 +80,35 @@ async fn fetch(client: &mut Client, ask: &Ask) -> Result<pb::Snapshot, Failure> 
 
 async fn watch(mut client: Client, ask: &Ask, look: Look) -> Result<Exit, Failure> {
     // Report an unknown name before the screen is cleared.
-    fetch(&mut client, ask).await?;
+    let result = Cell::new(exit(&fetch(&mut client, ask).await?, !ask.names.is_empty()));
     let mut changes = client.watch_status(pb::StatusRequest { names: ask.names.clone(), deep: false }).await?.into_inner();
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut screen = if ask.output == Output::Table { Some(Screen::open()?) } else { None };
-    loop {
-        let snapshot = fetch(&mut client, ask).await?;
-        let result = exit(&snapshot, !ask.names.is_empty());
-        let look = Look { width: crate::screen::width(), ..look };
-        match &mut screen {
-            Some(screen) => screen.draw(&text(&snapshot, ask, look))?,
-            None => writeln!(io::stdout(), "{}", streamed(&snapshot, ask.output))?,
+    let ticks = ask.output == Output::Table && io::stdout().is_terminal();
+    let view = async |live: &Live| {
+        let mut meter = if ticks && ask.shows_traffic() { Some(Meter::start(client.clone()).await) } else { None };
+        let (mut tick, mut traffic) = (ticker(), None);
+        loop {
+            // Both branches are cancel-safe: a stream, a timer.
+            tokio::select! {
+                change = changes.message() => if change?.is_none() { return Ok(()) },
+                _ = tick.tick(), if ticks => if let Some(meter) = &mut meter { traffic = Some(meter.line().await) },
+            }
+            let snapshot = fetch(&mut client, ask).await?;
+            result.set(exit(&snapshot, !ask.names.is_empty()));
+            match ask.output {
+                Output::Table => live.draw(&text(&snapshot, ask, Look { width: crate::screen::width(), ..look }, traffic.clone()))?,
+                output => writeln!(io::stdout(), "{}", streamed(&snapshot, output))?,
+            }
         }
-        let ticks = screen.is_some() && io::stdout().is_terminal();
-        // All branches are cancel-safe: a stream, a timer, a signal.
-        tokio::select! {
-            change = changes.message() => if change?.is_none() { return Ok(result) },
-            () = tokio::time::sleep(REDRAW_EVERY), if ticks => {}
-            _ = interrupt.recv() => return Ok(result),
-        }
-    }
+    };
+    Live::run(ask.output, view).await?;
+    Ok(result.get())
+}
+
+/// Timer for redraws. Ticks that were missed, for example during Ctrl-Z, are not made up for.
+fn ticker() -> tokio::time::Interval {
+    let mut tick = tokio::time::interval(REDRAW_EVERY);
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    tick
 }
 
 /// Exit code. 0: all wanted instances are Ready; 1: some are not; 3: nothing runs.
@@ -111,8 +132,9 @@ fn health(snapshot: &pb::Snapshot) -> Exit {
     if snapshot.admitted || snapshot.up_ms > BEGINS_MS { Exit::Done } else { Exit::Failed }
 }
 
-fn text(snapshot: &pb::Snapshot, ask: &Ask, look: Look) -> String {
-    picture(snapshot, look, ask.output, &ask.beside, || table::head(snapshot, look))
+fn text(snapshot: &pb::Snapshot, ask: &Ask, look: Look, traffic: Option<String>) -> String {
+    let traffic = traffic.map(|line| format!("\n  {line}")).unwrap_or_default();
+    picture(snapshot, look, ask.output, &ask.beside, || table::head(snapshot, look) + &traffic)
 }
 
 /// The status in the requested format. `head`: text above the table.
@@ -141,37 +163,40 @@ fn rates(before: &pb::Snapshot, now: &pb::Snapshot) -> BTreeMap<String, u64> {
     now.instances.iter().filter_map(rate).collect()
 }
 
-/// `wkctl top`: processes by CPU use, operations, and the last events.
+/// `wkctl top`: traffic, processes by CPU use, operations, and the last events.
 pub(crate) async fn top(mut client: Client, env: &Env) -> Result<Exit, Failure> {
     let ask = Ask { names: Vec::new(), watch: true, deep: false, wide: false, output: Output::Table, beside: Beside::default() };
     let mut before = fetch(&mut client, &ask).await?;
     let request = pb::EventsRequest { since_ms: 600_000, follow: true, names: Vec::new() };
     let mut events = client.events(request).await?.into_inner();
-    let mut last: Vec<String> = Vec::new();
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut screen = Screen::open()?;
-    let mut tick = tokio::time::interval(REDRAW_EVERY);
-    loop {
-        tokio::select! {
-            event = events.message() => {
-                let Some(event) = event? else { return Ok(Exit::Done) };
-                last.push(crate::events::line(&event, paint(env)));
-                if last.len() > TOP_EVENTS {
-                    last.remove(0);
+    let view = async |live: &Live| {
+        let (mut meter, mut tick, mut last) = (Meter::start(client.clone()).await, ticker(), Vec::new());
+        loop {
+            // Both branches are cancel-safe: a stream, a timer.
+            tokio::select! {
+                event = events.message() => {
+                    let Some(event) = event? else { return Ok(()) };
+                    last.push(crate::events::line(&event, paint(env)));
+                    if last.len() > TOP_EVENTS {
+                        last.remove(0);
+                    }
+                    continue;
                 }
-                continue;
+                _ = tick.tick() => {}
             }
-            _ = tick.tick() => {}
-            _ = interrupt.recv() => return Ok(Exit::Done),
+            let traffic = meter.line().await;
+            let mut snapshot = fetch(&mut client, &ask).await?;
+            let rates = rates(&before, &snapshot);
+            before = snapshot.clone();
+            snapshot.instances.sort_by_key(|i| std::cmp::Reverse(rates.get(&i.name).copied().unwrap_or(0)));
+            let look = Look { paint: paint(env), wide: false, width: crate::screen::width() };
+            let (head, flat) = (table::head(&snapshot, look), table::flat(&snapshot, look, &rates));
+            let keys = if io::stdin().is_terminal() && io::stdout().is_terminal() { "   (q: quit)" } else { "" };
+            live.draw(&format!("{head}\n  {traffic}{keys}\n\n{flat}\n\n{}", last.join("\n")))?;
         }
-        let mut snapshot = fetch(&mut client, &ask).await?;
-        let rates = rates(&before, &snapshot);
-        before = snapshot.clone();
-        snapshot.instances.sort_by_key(|i| std::cmp::Reverse(rates.get(&i.name).copied().unwrap_or(0)));
-        let look = Look { paint: paint(env), wide: false, width: crate::screen::width() };
-        let flat = table::flat(&snapshot, look, &rates);
-        screen.draw(&format!("{}\n\n{flat}\n\n{}", table::head(&snapshot, look), last.join("\n")))?;
-    }
+    };
+    Live::run(Output::Table, view).await?;
+    Ok(Exit::Done)
 }
 
 #[cfg(test)]
@@ -211,7 +236,7 @@ mod tests {
     #[test]
     fn the_last_backup_stands_above_the_table() {
         let (s, look) = (snapshot(&[(State::Ready, 0)]), Look { paint: Paint { on: false }, wide: false, width: None });
-        let said = |output, backup| picture(&s, look, output, &Beside { backup, cluster: None }, || "head".to_owned());
+        let said = |output, backup| picture(&s, look, output, &Beside { backup, ..Beside::default() }, || "head".to_owned());
         let last = Last { moment_ms: 0, bytes: 7 };
         assert!(said(Output::Table, Some(last)).starts_with("head\n  no backup") && said(Output::Table, None).starts_with("head\n\n"));
         assert!(said(Output::Json, Some(last)).contains("\"backup_bytes\": 7") && !said(Output::Json, None).contains("backup"));

@@ -1,15 +1,15 @@
 //! `wkctl` on a node of separate systemd units (`wukongim.target`): status, start, stop, restart, scale and logs through `systemctl` and
-//! `journalctl`. Other commands need the supervisor, and the error says so.
+//! `journalctl`. Commands that need the supervisor are refused.
 
+mod journal;
 pub(crate) mod quiesce;
 pub(crate) mod units;
 
+use std::cell::Cell;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Command as Process, Stdio};
 use std::time::Duration;
 
-use tokio::signal::unix::{SignalKind, signal};
 use wk_config::Env;
 use wk_proto::supervisor::v1 as pb;
 use wk_rpc::clock::monotonic_us;
@@ -19,23 +19,26 @@ use wk_types::{Daemon, Exit, Pool};
 use crate::beside::Beside;
 use crate::cli::{Command, Output, Waiting};
 use crate::failure::Failure;
-use crate::find;
 use crate::installed::{self, CONFIG, TARGET};
 use crate::limits::SLOTS_MAX;
-use crate::names;
-use crate::screen::Screen;
+use crate::live::Live;
+use crate::logs::Query;
+use crate::scale::Resize;
+use crate::sets::{self, Set, Sets};
 use crate::status::{self, paint};
-use crate::systemctl::{self, ask, missing};
+use crate::systemctl::{self, ask, property};
 use crate::table::Look;
+use crate::{find, json, names};
 
 /// Pause between two updates of `status --watch`.
 const REDRAW_EVERY: Duration = Duration::from_secs(1);
-/// Exit status of systemctl for a missing permission. Source: systemctl(1).
-const SYSTEMCTL_PERMISSION: i32 = 4;
+/// Commands that work on the units.
+const AVAILABLE: &str = "status, start, stop, restart, scale, logs, backup, restore, import, conversations, nodes, plugins, plugin, \
+                         webhooks, webhook, alerts, alert, manager, completion, man";
 
 /// Whether no supervisor runs here and the node consists of systemd units.
 pub(crate) fn applies(runtime: Option<&Path>, node: Option<u16>, env: &Env) -> bool {
-    runtime.is_none() && node.is_none() && find::node_dir(None, None, env).is_err() && systemctl::is_native()
+    runtime.is_none() && node.is_none() && find::node_dir(None, None, env).is_err() && Sets::query().in_use() == Set::Target
 }
 
 /// Socket of the node table, served by the supervisor or by a systemd unit.
@@ -53,45 +56,51 @@ pub(crate) async fn run(command: Command, output: Output, env: &Env) -> Result<E
             let look = Look { paint: paint(env), wide, width: crate::screen::width() };
             if watch { self::watch(&names, look, output).await } else { show(&names, look, output, env).await }
         }
-        Command::Start { names, no_rollback: false, keep_going: false, waiting } => act("start", &names, &waiting),
-        Command::Stop { names, cascade: false, force_alone: false, fast: false, now: false, supervisor: false, waiting } => {
-            act("stop", &names, &waiting)
+        Command::Start { names, no_rollback: false, keep_going: false, waiting } => {
+            act(("start", "started"), &names, &waiting, output).await
         }
-        Command::Restart { names, cascade: false, fast: false, now: false, waiting } => act("restart", &names, &waiting),
-        Command::Scale { pool: (daemon, slots), waiting } => scale(&daemon, slots, &waiting),
-        Command::Logs { names, follow, lines, since } => logs(&names, follow, lines, since),
+        Command::Stop { names, cascade: false, force_alone: false, fast: false, now: false, supervisor: false, waiting } => {
+            act(("stop", "stopped"), &names, &waiting, output).await
+        }
+        Command::Restart { names, cascade: false, fast: false, now: false, waiting, .. } => {
+            act(("restart", "restarted"), &names, &waiting, output).await
+        }
+        Command::Scale { pool, waiting } => scale(&pool, &waiting, output).await,
+        Command::Logs { names, follow, lines, since, level } => {
+            journal::run(&units::select(&names, &loaded()?)?, &Query { names, follow, lines, since, level })
+        }
         Command::Start { .. } | Command::Stop { .. } | Command::Restart { .. } => Err(only_supervisor("this flag")),
         _ => Err(only_supervisor("this command")),
     }
 }
 
 fn only_supervisor(what: &str) -> Failure {
-    let how = "this node runs as systemd units; status, start, stop, restart, scale and logs work here";
-    Failure::new(Exit::Usage, format!("{what} works only with the supervisor (systemctl start wukongim): {how}"))
+    let text = format!("{what} works only with the supervisor, and this node runs as systemd units ({TARGET})");
+    Failure::new(Exit::Usage, format!("{text}. These commands work here: {AVAILABLE}"))
 }
 
 async fn show(names: &[String], look: Look, output: Output, env: &Env) -> Result<Exit, Failure> {
     let snapshot = snapshot(names)?;
-    let beside = if names.is_empty() { Beside::ask(None, None, env).await } else { Beside::default() };
+    let mut beside = if names.is_empty() { Beside::ask(None, None, env).await } else { Beside::default() };
+    beside.units_warning = sets::warning((snapshot.overall != "down").then_some(Set::Target));
     writeln!(io::stdout(), "{}", picture(&snapshot, look, output, &beside))?;
     Ok(status::exit(&snapshot, !names.is_empty()))
 }
 
 async fn watch(names: &[String], look: Look, output: Output) -> Result<Exit, Failure> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut screen = if output == Output::Table { Some(Screen::open()?) } else { None };
-    loop {
+    // Report an unknown name before the screen is cleared.
+    let exit = Cell::new(status::exit(&snapshot(names)?, !names.is_empty()));
+    let view = async |live: &Live| loop {
         let snapshot = snapshot(names)?;
-        match &mut screen {
-            Some(screen) => screen.draw(&picture(&snapshot, Look { width: crate::screen::width(), ..look }, output, &Beside::default()))?,
-            None => writeln!(io::stdout(), "{}", status::streamed(&snapshot, output))?,
+        exit.set(status::exit(&snapshot, !names.is_empty()));
+        match output {
+            Output::Table => live.draw(&picture(&snapshot, Look { width: crate::screen::width(), ..look }, output, &Beside::default()))?,
+            _ => writeln!(io::stdout(), "{}", status::streamed(&snapshot, output))?,
         }
-        // Both branches are cancel-safe: a timer and a signal.
-        tokio::select! {
-            () = tokio::time::sleep(REDRAW_EVERY) => {}
-            _ = interrupt.recv() => return Ok(status::exit(&snapshot, !names.is_empty())),
-        }
-    }
+        tokio::time::sleep(REDRAW_EVERY).await;
+    };
+    Live::run(output, view).await?;
+    Ok(exit.get())
 }
 
 fn picture(snapshot: &pb::Snapshot, look: Look, output: Output, beside: &Beside) -> String {
@@ -125,23 +134,29 @@ fn snapshot(names: &[String]) -> Result<pb::Snapshot, Failure> {
 
 /// Units of the daemons: all that systemd knows, including additional slots, and those of the configuration.
 fn loaded() -> Result<Vec<String>, Failure> {
-    let text = ask("systemctl", &["list-units", "--all", "--plain", "--no-legend", "--full", "--type=service", "wk-*.service"])?;
-    let wants = ask("systemctl", &["show", "--property=Wants", "--value", TARGET])?;
-    Ok(units::known(&format!("{text}\n{wants}"), &configured()))
+    listed("--all")
+}
+
+/// Units that the target wants or the configuration names, and those that this option of `systemctl list-units` selects.
+fn listed(option: &str) -> Result<Vec<String>, Failure> {
+    let text = ask("systemctl", &["list-units", option, "--plain", "--no-legend", "--full", "--type=service", "wk-*.service"])?;
+    Ok(units::known(&format!("{text}\n{}", property(TARGET, "Wants")?), &configured()))
 }
 
 /// Daemons with socket units, whose ports systemd holds.
 const WITH_SOCKETS: [&str; 2] = ["wk-gateway.service", "wk-api.service"];
 
-fn act(verb: &str, names: &[String], waiting: &Waiting) -> Result<Exit, Failure> {
+async fn act((verb, done): (&str, &str), names: &[String], waiting: &Waiting, output: Output) -> Result<Exit, Failure> {
     let mut units = match names {
         // Name all units, because the stop of a target does not wait for the units that stop with it.
         [] if verb == "stop" => [TARGET, "wk-quiesce.service"].map(str::to_owned).into_iter().chain(loaded()?).collect(),
         [] => vec![TARGET.to_owned()],
         names => units::select(names, &loaded()?)?,
     };
+    let named: Vec<String> = units.iter().filter_map(|unit| names::of_unit(unit)).map(|name| name.to_string()).collect();
+    let result = if names.is_empty() { format!("{done} {TARGET}") } else { format!("{done} {}", named.join(", ")) };
     if names.is_empty() && verb != "stop" {
-        refresh(waiting)?;
+        refresh(waiting).await?;
     }
     let mut args = vec![verb];
     if verb == "stop" {
@@ -152,39 +167,40 @@ fn act(verb: &str, names: &[String], waiting: &Waiting) -> Result<Exit, Failure>
         units.extend(sockets.collect::<Vec<_>>());
     }
     args.extend(units.iter().map(String::as_str));
-    systemctl(&args, waiting)
+    change(&args, waiting).await?;
+    report(&result, waiting, output)
 }
 
 /// Makes systemd read its units again if they do not match the configuration (`wksupervisor generator`).
-fn refresh(waiting: &Waiting) -> Result<(), Failure> {
-    let behind = || Ok::<_, Failure>(ask("systemctl", &["show", "--property=NeedDaemonReload", "--value", TARGET])?.trim() == "yes");
-    if installed::is_behind() || behind()? { systemctl(&["daemon-reload"], waiting).map(drop) } else { Ok(()) }
+async fn refresh(waiting: &Waiting) -> Result<(), Failure> {
+    let is_behind = installed::is_behind() || property(TARGET, "NeedDaemonReload")? == "yes";
+    if is_behind { change(&["daemon-reload"], waiting).await } else { Ok(()) }
 }
 
 /// Changes the number of slots. Slots beyond the configured number become enabled units, so that they survive a reboot.
-fn scale(daemon: &str, slots: u32, waiting: &Waiting) -> Result<Exit, Failure> {
-    let pool = match daemon.parse() {
+async fn scale(resize: &Resize, waiting: &Waiting, output: Output) -> Result<Exit, Failure> {
+    let pool = match resize.pool.parse() {
         Ok(Daemon::Worker(pool)) => pool,
-        Ok(_) => return Err(Failure::new(Exit::Usage, names::no_pool(daemon))),
-        Err(_) => return Err(Failure::new(Exit::Unknown, names::no_pool(daemon))),
+        Ok(_) => return Err(Failure::new(Exit::Usage, names::no_pool(&resize.pool))),
+        Err(_) => return Err(Failure::new(Exit::Unknown, names::no_pool(&resize.pool))),
     };
+    let slots = resize.applied_to(units::size(pool, &listed("--state=active,activating")?));
     let slots = u16::try_from(slots).ok().filter(|s| (1..=SLOTS_MAX).contains(s));
-    let slots = slots.ok_or_else(|| Failure::new(Exit::Usage, format!("slots are 1 to {SLOTS_MAX}")))?;
+    let slots = slots.ok_or_else(|| Failure::new(Exit::Usage, names::size_out_of_range(Daemon::Worker(pool))))?;
     let configured = configured().into_iter().find(|(p, _)| *p == pool).map_or(1, |(_, slots)| slots);
     if slots < configured {
         let text = format!("workers.{} is {configured} in {CONFIG}: lower it there, run `wkctl restart`, and try again", pool.name());
         return Err(Failure::new(Exit::Usage, text));
     }
     let (up, down) = units::scaled(pool, slots, &loaded()?);
-    let mut exit = Exit::Done;
     for (verb, list) in [("enable", up), ("disable", down)] {
         if !list.is_empty() {
             let mut args = vec![verb, "--now", "--quiet"];
             args.extend(list.iter().map(String::as_str));
-            exit = systemctl(&args, waiting)?;
+            change(&args, waiting).await?;
         }
     }
-    Ok(exit)
+    report(&names::pool_size(Daemon::Worker(pool), slots), waiting, output)
 }
 
 /// Configured slots. Empty if this user cannot read the configuration. Then only the units that systemd knows count.
@@ -193,31 +209,32 @@ fn configured() -> Vec<(Pool, u16)> {
     workers.map_or_else(|_| Vec::new(), |w| vec![(Pool::User, w.user), (Pool::Channel, w.channel), (Pool::Push, w.push)])
 }
 
-fn logs(names: &[String], follow: bool, lines: u32, since: Option<u64>) -> Result<Exit, Failure> {
-    let mut args = vec!["--no-hostname".to_owned(), format!("--lines={lines}")];
-    args.extend(follow.then(|| "--follow".to_owned()));
-    args.extend(since.map(|at| format!("--since=@{}", at / 1000)));
-    args.extend(units::select(names, &loaded()?)?.into_iter().map(|unit| format!("--unit={unit}")));
-    let ended = Process::new("journalctl").args(args).status().map_err(|e| missing("journalctl", &e))?;
-    if ended.success() { Ok(Exit::Done) } else { Err(Failure::new(Exit::Incomplete, format!("journalctl ended with {ended}"))) }
-}
-
-/// Runs systemctl with its output visible to the operator. With `--dry-run`, only prints the command.
-fn systemctl(args: &[&str], waiting: &Waiting) -> Result<Exit, Failure> {
-    if waiting.timeout.is_some() || waiting.no_wait || waiting.cancel_on_disconnect || !waiting.key.is_empty() {
+/// Runs a command of systemctl that changes units.
+async fn change(args: &[&str], waiting: &Waiting) -> Result<(), Failure> {
+    if waiting.no_wait || waiting.cancel_on_disconnect || !waiting.key.is_empty() {
         return Err(only_supervisor("this flag"));
     }
-    if waiting.dry_run {
-        writeln!(io::stdout(), "systemctl {}", args.join(" "))?;
-        return Ok(Exit::Done);
-    }
-    let ended = Process::new("systemctl").args(args).stdin(Stdio::null()).status().map_err(|e| missing("systemctl", &e))?;
-    match ended.code() {
-        Some(0) => Ok(Exit::Done),
-        Some(SYSTEMCTL_PERMISSION) => Err(Failure::new(
-            Exit::Denied,
-            "systemd refused: not permitted; call wkctl as root, or let polkit allow org.freedesktop.systemd1.manage-units",
-        )),
-        _ => Err(Failure::new(Exit::Incomplete, format!("systemctl {} ended with {ended}; `wkctl logs` says more", args.join(" ")))),
+    systemctl::run(args, waiting, "wkctl logs").await
+}
+
+/// Prints the result of a change, unless it was a dry run.
+fn report(result: &str, waiting: &Waiting, output: Output) -> Result<Exit, Failure> {
+    if waiting.dry_run { Ok(Exit::Done) } else { json::done(output, result) }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+
+    #[test]
+    fn each_command_is_either_available_or_documented_as_missing() {
+        let page = include_str!("../../../docs/systemd.md");
+        let missing = page.split("\n\n").find(|paragraph| paragraph.starts_with("**Commands that need the supervisor**")).unwrap();
+        for command in crate::Cli::command().get_subcommands().filter(|command| !command.is_hide_set()) {
+            let name = command.get_name();
+            assert_ne!(AVAILABLE.split(", ").any(|available| available == name), missing.contains(&format!("`{name}`")), "{name}");
+        }
     }
 }

@@ -1,22 +1,23 @@
 //! Endless streams for clients: status, events and logs.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::Stream;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{mpsc, watch};
 use tonic::Status;
+use wk_ctl::logs::{Header, Level};
 use wk_ctl::names;
 use wk_proto::supervisor::v1 as pb;
 
 use crate::engine::Snapshot;
 use crate::engine::blocking::blocking;
-use crate::limits::{LOG_FOLLOW_BYTES, LOG_FOLLOW_EVERY, LOG_STREAM_MAX, STATUS_EVERY};
+use crate::limits::{LOG_FOLLOW_BYTES, LOG_FOLLOW_EVERY, LOG_LINES_MAX, LOG_STREAM_MAX, STATUS_EVERY};
 use crate::observe::events::Hub;
 use crate::observe::logs;
 
@@ -108,30 +109,51 @@ impl Tail {
     }
 }
 
-/// Sends the last lines of each log. With `goes_on`, keeps sending new lines. `files`: instance names with their log files.
-pub(super) async fn follow(files: Vec<(String, PathBuf)>, lines: usize, goes_on: bool, out: Out<pb::LogLine>) -> Option<()> {
-    let mut tails: BTreeMap<String, Tail> = BTreeMap::new();
+/// Selects the lines of one log by their level.
+struct Filter {
+    instance: String,
+    level: Option<Level>,
+    header: Header,
+}
+
+impl Filter {
+    /// The selected lines, each with its time.
+    fn select(&mut self, lines: Vec<String>) -> Vec<(Duration, pb::LogLine)> {
+        let select = |text: String| {
+            let header = self.header.read(&text);
+            (header.level >= self.level).then(|| (header.time, pb::LogLine { instance: self.instance.clone(), text }))
+        };
+        lines.into_iter().filter_map(select).collect()
+    }
+}
+
+/// Sends the last lines of the logs, merged by time, and then new lines if requested. `files`: instance names with their log files.
+pub(super) async fn follow(files: Vec<(String, PathBuf)>, request: pb::LogsRequest, out: Out<pb::LogLine>) -> Option<()> {
+    let (level, count) = (Level::parse(&request.level), request.lines as usize);
+    let (mut followed, mut batch) = (Vec::new(), Vec::new());
     for (instance, path) in files.into_iter().take(LOG_STREAM_MAX) {
         // Take the position before reading the last lines. No line is missed, although one may be sent twice.
         let tail = Tail::new(path.clone());
-        for text in logs::last(&path, lines) {
-            out.send(Ok(pb::LogLine { instance: instance.clone(), text })).await.ok()?;
-        }
-        tails.insert(instance, tail);
-    }
-    if !goes_on {
-        return Some(());
+        let mut filter = Filter { instance, level, header: Header::default() };
+        let last = filter.select(blocking(move || logs::last(&path, if level.is_some() { LOG_LINES_MAX } else { count })).await);
+        let surplus = last.len().saturating_sub(count);
+        batch.extend(last.into_iter().skip(surplus));
+        followed.push((tail, filter));
     }
     loop {
-        for (instance, tail) in &mut tails {
-            for text in tail.more() {
-                out.send(Ok(pb::LogLine { instance: instance.clone(), text })).await.ok()?;
-            }
+        // The sort is stable, so the lines of an entry stay together.
+        batch.sort_by_key(|(time, _)| *time);
+        for (_, line) in batch {
+            out.send(Ok(line)).await.ok()?;
+        }
+        if !request.follow {
+            return Some(());
         }
         tokio::select! {
             () = tokio::time::sleep(LOG_FOLLOW_EVERY) => {}
             () = out.closed() => return None,
         }
+        batch = followed.iter_mut().flat_map(|(tail, filter)| filter.select(tail.more())).collect();
     }
 }
 

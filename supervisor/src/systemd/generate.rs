@@ -62,10 +62,10 @@ fn word(path: &Path) -> Option<String> {
     Some(format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%")))
 }
 
-/// With `SourcePath=`, systemctl tells the operator to run `daemon-reload` when the configuration is newer.
 fn drop_in(unit: &str, body: String) -> DropIn {
-    let head = format!("# Made by `wksupervisor generator`; {CONFIG} is what to edit.\n[Unit]\nSourcePath={CONFIG}\n");
-    (format!("{unit}.d/{NAME}"), head + &body)
+    // With `SourcePath=`, systemctl asks for `daemon-reload` after each edit of the configuration. Services read the file themselves.
+    let source = if unit.ends_with(".service") { String::new() } else { format!("SourcePath={CONFIG}\n") };
+    (format!("{unit}.d/{NAME}"), format!("# Made by `wksupervisor generator`; {CONFIG} is what to edit.\n[Unit]\n{source}{body}"))
 }
 
 /// Reason why some files were not written.
@@ -156,7 +156,7 @@ mod tests {
         let files = drop_ins(&config("dataDir: /srv/im data\nstorage: {raftDir: '/fast/100%\"'}\n"));
         for unit in ["wukongim.service", "wk-cluster.service"] {
             let text = text_of(&files, &format!("{unit}.d/50-configuration.conf"));
-            let wanted = "[Unit]\nSourcePath=/etc/wukongim/wukongim.yaml\nRequiresMountsFor=\"/srv/im data\"\nRequiresMountsFor=\"/fast/100%%\\\"\"\n";
+            let wanted = "[Unit]\nRequiresMountsFor=\"/srv/im data\"\nRequiresMountsFor=\"/fast/100%%\\\"\"\n";
             assert!(text.ends_with(wanted), "{text}");
         }
         assert_eq!(word(Path::new("relative")), None);
@@ -169,6 +169,7 @@ mod tests {
         }
         assert_eq!((by_version(252), by_version(0)), (None, None));
         let (name, text) = by_version(254).unwrap();
-        assert!(name.ends_with("50-254.conf") && text.contains("Type=notify-reload") && text.contains("DelegateSubgroup=supervisor"));
+        assert!(name.ends_with("50-254.conf") && text.contains("DelegateSubgroup=supervisor"));
+        assert!(!text.contains("Reload"), "a reload by a signal cannot fail");
     }
 }

@@ -304,7 +304,7 @@ impl Table {
             return Err(Refusal::new(Exit::Usage, names::no_pool(daemon.name())));
         }
         if !(1..=SLOTS_MAX).contains(&slots) {
-            return Err(Refusal::new(Exit::Usage, format!("{slots} slots are out of range, 1..={SLOTS_MAX}")));
+            return Err(Refusal::new(Exit::Usage, names::size_out_of_range(daemon)));
         }
         if let Some(name) = self.held.iter().find(|n| n.daemon == daemon && n.slot >= slots) {
             return Err(Refusal::new(Exit::Usage, format!("{name} is held; `wkctl unhold {name}` first")));

@@ -34,7 +34,7 @@ impl Table {
     /// Reports that an instance is gone because its slot was removed.
     pub(super) fn removed(&mut self, name: InstanceName, generation: u64, from: State) {
         if from != State::Down {
-            self.out.push(moved(name, generation, [from, State::Down], Cause::Scale, "slot removed".into()));
+            self.out.push(moved(name, generation, [from, State::Down], Cause::Scale, "worker removed".into()));
         }
     }
 

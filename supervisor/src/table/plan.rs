@@ -165,7 +165,7 @@ impl Table {
         let deal = |at, who: &str| {
             let held = "new work is held back, the old owners finish, the new ones go on";
             let because = format!("{who} ready; three steps, each acknowledged by all processes");
-            step(at, format!("deal the buckets of {daemon} to {slots} slots: {held}"), because)
+            step(at, format!("deal the buckets of {daemon} to {slots} workers: {held}"), because)
         };
         if slots > now {
             let added = names(now, slots);

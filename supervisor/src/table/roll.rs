@@ -184,8 +184,7 @@ impl Table {
         if up && (idle || self.share_settled(daemon)) && (down || leaving.all(|i| self.stuck(i.name))) {
             let slots = self.slots(daemon);
             let (exit, text) = if down { (Exit::Done, "") } else { (Exit::Bug, "; one of the old ones cannot be killed") };
-            let plural = if slots == 1 { "" } else { "s" };
-            self.close_op(op.id, exit, format!("{daemon} has {slots} slot{plural}{text}"));
+            self.close_op(op.id, exit, wk_ctl::names::pool_size(daemon, slots) + text);
             return true;
         }
         false

@@ -162,6 +162,6 @@ impl Table {
         };
         let (pool, to) = self.moving(host)?;
         let late: Vec<String> = self.behind().take(3).map(|n| n.to_string()).collect();
-        Some(format!("buckets of {pool} move to {to} slots: waits for {}", late.join(", ")))
+        Some(format!("buckets of {pool} move to {to} workers: waits for {}", late.join(", ")))
     }
 }

@@ -67,7 +67,7 @@ impl Table {
                 ));
             }
             if slots > SLOTS_MAX {
-                return refuse(format!("{daemon} has {} slots, {SLOTS_MAX} at most with the added ones", self.slots(daemon)));
+                return refuse(format!("{daemon} has {} workers, {SLOTS_MAX} at most with the added ones", self.slots(daemon)));
             }
             if away > more {
                 return refuse(format!(
@@ -77,7 +77,7 @@ impl Table {
             let away = self.of(daemon).map(|i| i.name).find(|n| n.slot < self.slots(daemon) && (!self.wanted(*n) || self.held.contains(n)));
             if let Some(name) = away {
                 let (state, mend) = if self.held.contains(&name) { ("held", "unhold") } else { ("stopped", "start") };
-                return refuse(format!("{name} is {state}, so shares cannot move to added slots; `wkctl {mend} {name}` first"));
+                return refuse(format!("{name} is {state}, so shares cannot move to added workers; `wkctl {mend} {name}` first"));
             }
         }
         Ok(())

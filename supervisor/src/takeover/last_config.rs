@@ -20,7 +20,7 @@ use crate::runtime::Runtime;
 use crate::takeover::marker::Census;
 
 /// Name of the saved file in the runtime folder.
-const FILE: &str = "config";
+const FILE: &str = wk_ctl::installed::SAVED_CONFIG;
 /// Variables that do not influence the configuration of the node.
 const ASIDE: [&str; 5] = ["WK_BIN_DIR", "WK_FAULT", "WK_LOG", "WK_REEXEC", "WK_INSTANCE"];
 

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `once` | the other words apply only to the first start (generation 1) |
 //! | `log=TEXT` | writes TEXT (`_` is a blank) to standard error at the start |
+//! | `clients=N` | has the metrics of a gateway with N clients that keep sending |
 //! | `exit=CODE` | ends with this code before it serves anything |
 //! | `exit-on-usr1=CODE` | on SIGUSR1, writes a line to its log and ends with this code |
 //! | `crash=MS` | ends with code 1 this long after its activation |
@@ -273,7 +274,11 @@ impl Lifecycle for Child {
 #[tonic::async_trait]
 impl Admin for Child {
     async fn metrics(&self, _: Request<pb::MetricsRequest>) -> Result<Response<pb::MetricsReply>, Status> {
-        Ok(Response::new(pb::MetricsReply { text: "# HELP fault_up Text.\n# TYPE fault_up gauge\nfault_up 1\n".into() }))
+        let mut text = "# HELP fault_up Text.\n# TYPE fault_up gauge\nfault_up 1\n".to_owned();
+        if let Some(clients) = self.value("clients") {
+            text += &format!("app_conn_count_total {clients}\nwk_gateway_send_packets_total {}\n", wk_rpc::clock::monotonic_us());
+        }
+        Ok(Response::new(pb::MetricsReply { text }))
     }
 
     async fn components(&self, _: Request<pb::ComponentsRequest>) -> Result<Response<pb::ComponentsReply>, Status> {

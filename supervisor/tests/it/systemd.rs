@@ -105,6 +105,35 @@ async fn row_71_a_reload_is_told_as_a_pair() {
     assert!(heard.iter().all(|m| !m.contains("RELOADING")), "a dry run is no reload: {heard:?}");
 }
 
+/// The reload command of the unit finds its supervisor by the pid, wherever the runtime folder is.
+#[tokio::test]
+async fn a_refused_reload_fails_and_stays_in_the_status() {
+    let plan = Plan::new("workers: {push: 1}");
+    let path = plan.path().join("notify");
+    let systemd = UnixDatagram::bind(&path).unwrap();
+    systemd.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+    let node = plan.spawn_as(|mut command| {
+        command.env("NOTIFY_SOCKET", &path);
+        command
+    });
+    let pid = node.wait("ready", |s| s.overall == "ready").await.supervisor_pid.to_string();
+    let unit = include_str!("../../../systemd/wukongim.service").replace("$MAINPID", &pid);
+    let args = unit.lines().find_map(|line| line.strip_prefix("ExecReload=/usr/bin/wkctl ")).unwrap();
+    let reload = async || Command::new(env!("CARGO_BIN_EXE_wkctl")).args(args.split(' ')).output().await.unwrap().status.code();
+    edit(&node, "push: 1", "push: many");
+    node.must_wkctl_code(&["reload", "--dry-run"], 78).await;
+    assert_eq!(node.status().await.config_refused, "", "a dry run changes nothing");
+    assert_eq!(reload().await, Some(78));
+    assert!(node.must_wkctl(&["status"]).await.contains("workers.push"));
+    hear(&systemd, "configuration file refused");
+    edit(&node, "push: many", "push: 1");
+    assert_eq!(reload().await, Some(0));
+    assert_eq!(node.status().await.config_refused, "");
+    edit(&node, "push: 1", "push: [");
+    node.signal_supervisor(Signal::SIGHUP);
+    node.wait("refused after a signal", |s| !s.config_refused.is_empty()).await;
+}
+
 /// The queue of systemd is full during the whole start, so it gets the notifications later.
 #[tokio::test]
 async fn a_busy_systemd_hears_of_readiness_later() {

@@ -6,17 +6,17 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::num::NonZeroU16;
-use std::process::Stdio;
 
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
-use rustix::termios::{Winsize, tcsetwinsize};
+use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 use wk_proto::node::v1::State;
 
-use crate::node::{Node, PATIENCE};
+use crate::node::{Node, PATIENCE, Plan};
 
 const ROWS: NonZeroU16 = NonZeroU16::new(24).unwrap();
 const COLUMNS: NonZeroU16 = NonZeroU16::new(100).unwrap();
@@ -34,6 +34,7 @@ pub(crate) fn terminal() -> (File, File) {
 /// A `wkctl` on a terminal that already has some text.
 struct Person {
     child: Child,
+    keyboard: File,
     written: mpsc::Receiver<Vec<u8>>,
     terminal: vt100::Parser,
 }
@@ -44,8 +45,15 @@ impl Person {
         tcsetwinsize(&master, Winsize { ws_row: ROWS.get(), ws_col: COLUMNS.get(), ws_xpixel: 0, ws_ypixel: 0 }).unwrap();
         slave.write_all(b"$ wkctl\n").unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_wkctl"));
-        command.arg("--runtime").arg(node.runtime()).args(args).stdin(Stdio::null()).stdout(slave.try_clone().unwrap()).stderr(slave);
+        command
+            .arg("--runtime")
+            .arg(node.runtime())
+            .args(args)
+            .stdin(slave.try_clone().unwrap())
+            .stdout(slave.try_clone().unwrap())
+            .stderr(slave);
         let child = command.kill_on_drop(true).spawn().unwrap();
+        let keyboard = master.try_clone().unwrap();
         let (tell, written) = mpsc::channel(64);
         // The thread ends when all descriptors of the terminal's other end are closed.
         std::thread::spawn(move || {
@@ -54,7 +62,18 @@ impl Person {
                 tell.blocking_send(buffer[..length].to_vec()).unwrap_or_default();
             }
         });
-        Self { child, written, terminal: vt100::Parser::new(ROWS, COLUMNS, 0) }
+        Self { child, keyboard, written, terminal: vt100::Parser::new(ROWS, COLUMNS, 0) }
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill(Pid::from_raw(i32::try_from(self.child.id().unwrap()).unwrap()), signal).unwrap();
+    }
+
+    /// Whether the terminal has its old text, its cursor, and line input with echo.
+    fn is_restored(&self) -> bool {
+        let screen = self.terminal.screen();
+        let has_modes = tcgetattr(&self.keyboard).unwrap().local_modes.contains(LocalModes::ICANON | LocalModes::ECHO);
+        has_modes && !screen.alternate_screen() && !screen.hide_cursor() && self.lines().first().is_some_and(|line| line == "$ wkctl")
     }
 
     /// Rows of the terminal, without the empty ones at its end.
@@ -124,10 +143,51 @@ async fn a_live_view_is_drawn_in_place_and_gives_the_terminal_back() {
         assert!(lines[0].starts_with("wukongim"), "from the first row on: {lines:#?}");
         assert_eq!(person.lines_with("wukongim  ").len(), 1, "one picture: {lines:#?}");
         assert!((0..ROWS.get()).all(|row| !person.terminal.screen().row_wrapped(row)), "every line fits: {lines:#?}");
-        kill(Pid::from_raw(i32::try_from(person.child.id().unwrap()).unwrap()), Signal::SIGINT).unwrap();
+        person.signal(Signal::SIGINT);
         person.end().await;
         assert_eq!((person.lines(), person.terminal.screen().alternate_screen()), (vec!["$ wkctl".to_owned()], false));
         node.must_wkctl(&["start", "plugin-host"]).await;
         node.wait_instance("plugin-host@0", "back", |i| i.state() == State::Ready).await;
     }
+}
+
+#[tokio::test]
+async fn a_live_view_restores_the_terminal_however_it_ends() {
+    let node = Node::start().await;
+    for args in [&["top"][..], &["status", "--watch"]] {
+        for signal in [None, Some(Signal::SIGTERM), Some(Signal::SIGHUP), Some(Signal::SIGQUIT)] {
+            let mut person = Person::calls(&node, args);
+            person.sees("the view", |p| p.shows("api", "ready")).await;
+            match signal {
+                Some(signal) => person.signal(signal),
+                None => person.keyboard.write_all(b"x\x1b[Aq").unwrap(),
+            }
+            person.end().await;
+            assert!(person.is_restored(), "{args:?} {signal:?}: {:#?}", person.lines());
+            assert!(person.child.wait().await.unwrap().success());
+        }
+    }
+    let mut person = Person::calls(&node, &["top"]);
+    person.sees("the view", |p| p.shows("api", "ready")).await;
+    person.signal(Signal::SIGTSTP);
+    person.sees("the shell", Person::is_restored).await;
+    waitid(Id::Pid(Pid::from_raw(i32::try_from(person.child.id().unwrap()).unwrap())), WaitPidFlag::WSTOPPED).unwrap();
+    person.signal(Signal::SIGCONT);
+    person.sees("the view again", |p| p.shows("api", "ready")).await;
+    node.signal_supervisor(Signal::SIGKILL);
+    person.end().await;
+    assert!(person.is_restored(), "after an error: {:#?}", person.lines());
+}
+
+#[tokio::test]
+async fn the_views_show_clients_and_messages_per_second() {
+    let node = Plan::new("").fault("gateway@0", "clients=1234").spawn();
+    node.wait("ready", |s| s.overall == "ready").await;
+    let has_rate = |line: &str| {
+        line.split_once("clients 1,234   messages/s: ").is_some_and(|(_, rate)| rate.starts_with(|c| ('1'..='9').contains(&c)))
+    };
+    for args in [&["top"][..], &["status", "--watch"]] {
+        Person::calls(&node, args).sees("the traffic", |p| p.lines().iter().any(|line| has_rate(line))).await;
+    }
+    node.wkctl_says(&["status"], &["clients 1,234   messages/s: "]).await;
 }

@@ -6,15 +6,18 @@ use wk_config::ByteSize;
 
 /// Exit codes of a backup.
 pub(super) const BACKUP_CODES: &str = "Exit codes:
-  0  the backup is complete        69  the node does not run
-  5  the disk is full or broken    75  another backup is running
-  64 the request is not possible   77  not permitted: call it as root, or as the user of the node";
+  0   the backup is complete
+  5   the disk is full or broken
+  64  the request is not possible
+  69  the node does not run
+  75  another backup is running
+  77  not permitted: call it as root, or as the user of the node";
 
 /// Exit codes of a restore.
 pub(super) const RESTORE_CODES: &str = "Exit codes:
   0   restored; with --check: the backup is intact
-  5   the backup is damaged or truncated, or the disk is full. Nothing was changed,
-      except with --salvage, which restores the intact part
+  5   the backup is damaged or truncated, or the disk is full. Nothing was
+      changed, except with --salvage, which restores the intact part
   64  the folder is not empty, or this is the wrong backup
   75  the node is running
   77  not permitted";

@@ -1,17 +1,17 @@
 //! Determines the target folders of a restore, and checks that they are empty.
 
-use std::fs::{self, File, TryLockError};
+use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use wk_backup::ASIDE;
-use wk_config::{Config, Env, Inputs};
+use wk_config::{Config, Env, Inputs, runtime_bases};
 use wk_types::Exit;
 
 use crate::backup::part::wrong;
 use crate::failure::Failure;
 use crate::installed::{self, CONFIG};
+use crate::sets::Sets;
 
 /// File in `rootDir` for the settings of the backup, if the node has its own configuration.
 const SETTINGS: &str = "wukongim.restored.yaml";
@@ -22,13 +22,9 @@ const OF_THE_DISK: &str = "lost+found";
 /// Subfolders that may exist without `cluster`, because a restore moves them into place first, or a failed start left them. Without
 /// `cluster`, they do not count as the data of a node.
 const EARLY: [&str; 3] = ["api", "plugin-host", "supervisor"];
-/// Longest wait for the lock of a supervisor that is stopping.
-const STOPS_WITHIN: Duration = Duration::from_secs(2);
-/// Files that a running supervisor or cluster daemon has locked.
-const LOCKS: [&str; 2] = ["supervisor/lock", "cluster/lock"];
 
 /// Folders of the node that receives the data.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Places {
     pub(super) data: PathBuf,
     /// Folder of the raft log, if it is not in the data folder.
@@ -36,6 +32,10 @@ pub(super) struct Places {
     pub(super) plugins: PathBuf,
     pub(super) plugin_data: PathBuf,
     pub(super) root: PathBuf,
+    /// Folders in or below which the node may have its sockets.
+    pub(super) runtime: Vec<PathBuf>,
+    /// Possible runtime folders of a node with this id.
+    pub(super) own_runtime: Vec<PathBuf>,
     /// File for the settings of the backup.
     pub(super) settings: PathBuf,
     /// Command that starts this node.
@@ -59,7 +59,8 @@ impl Places {
         let is_installed =
             file.map_or_else(|| data.is_none() && Path::new(CONFIG).try_exists().unwrap_or(true), |file| file == Path::new(CONFIG));
         if is_installed {
-            return Ok(Self::with(&installed::config().map_err(refused)?, "systemctl start wukongim".to_owned()));
+            let start = format!("systemctl start {}", Sets::query().in_use().name());
+            return Ok(Self::with(&installed::config().map_err(refused)?, env, start));
         }
         let absolute = |path: &Path| std::path::absolute(path).map(|path| path.display().to_string());
         let mut flags = Vec::new();
@@ -73,7 +74,7 @@ impl Places {
             start += &format!(" --config {}", absolute(file)?);
         }
         let inputs = Inputs { env: env.clone(), flags: &flags, ..Inputs::default() };
-        let places = Self::with(&wk_config::load_file(file, false, &inputs).map_err(refused)?.config, start);
+        let places = Self::with(&wk_config::load_file(file, false, &inputs).map_err(refused)?.config, env, start);
         Ok(Self { is_bare: file.is_none(), ..places })
     }
 
@@ -82,20 +83,23 @@ impl Places {
         let file = Path::new(env.get("HOME").unwrap_or("/root")).join(OF_CONTAINER);
         let loaded = wk_config::load_file(Some(&file), true, &Inputs { env: env.clone(), ..Inputs::default() });
         let config = loaded.map_err(|err| Failure::new(Exit::BadConfig, err.to_string()))?.config;
-        let places = Self::with(&config, "docker compose up -d, or as you start this container".to_owned());
+        let places = Self::with(&config, env, "docker compose up -d, or as you start this container".to_owned());
         Ok(if file.exists() { places } else { Self { settings: file, is_bare: true, ..places } })
     }
 
-    fn with(config: &Config, start: String) -> Self {
+    fn with(config: &Config, env: &Env, start: String) -> Self {
         // Resolve symbolic links, so that a link to another disk is not replaced.
         let real = |path: PathBuf| fs::canonicalize(&path).unwrap_or(path);
         let (data, raft) = (config.data_path(), config.raft_path());
+        let runtime = runtime_bases(config, env, rustix::process::geteuid().as_raw());
         Self {
             raft: (raft != data.join("raft")).then(|| real(raft)),
             data: real(data),
             plugins: config.plugins_path(),
             plugin_data: config.plugin_data_path(),
             root: config.root_path(),
+            own_runtime: runtime.iter().map(|base| base.join(config.cluster.node_id.to_string())).collect(),
+            runtime,
             settings: config.root_path().join(SETTINGS),
             start,
             is_bare: false,
@@ -119,21 +123,8 @@ impl Places {
         [("rootDir", self.root.as_path()), ("dataDir", &self.data)].into_iter().chain(log).chain(moved).collect()
     }
 
-    /// Refuses a running node, and folders that are not empty. Removes the leftovers of a killed restore.
+    /// Refuses folders that are not empty. Removes the leftovers of a killed restore.
     pub(super) fn look(&self) -> Result<(), Failure> {
-        let is_held =
-            |lock: &&str| File::open(self.data.join(lock)).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)));
-        let until = Instant::now() + STOPS_WITHIN;
-        while LOCKS.iter().any(is_held) && Instant::now() < until {
-            std::thread::park_timeout(Duration::from_millis(20));
-        }
-        if LOCKS.iter().any(is_held) {
-            let text = format!(
-                "the node of {} runs: stop it first (`wkctl stop --supervisor`, or `systemctl stop wukongim`)",
-                self.data.display()
-            );
-            return Err(Failure::new(Exit::Temporary, text));
-        }
         let left = names(&self.data)?;
         let is_locked_only = |name: &String| names(&self.data.join(name)).is_ok_and(|names| names.iter().all(|name| name == "lock"));
         let unfinished = |name: &String| EARLY.contains(&name.as_str()) || name == ASIDE || is_locked_only(name);

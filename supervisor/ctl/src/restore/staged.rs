@@ -214,19 +214,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [data, plugins] = ["data", "plugins"].map(|name| dir.path().join(name));
         let (root, plugin_data) = (dir.path().to_owned(), plugins.join("plugindata"));
-        let (settings, start) = (root.join("w.yaml"), String::new());
-        let folders = (data.clone(), plugins.clone());
-        let places = Places {
-            data: folders.0,
-            raft: None,
-            plugins: folders.1,
-            plugin_data,
-            root,
-            settings,
-            start,
-            is_bare: false,
-            protections: Vec::new(),
-        };
+        let places = Places { data: data.clone(), plugins: plugins.clone(), plugin_data, root, ..Places::default() };
         let staged = Staged::begin(&places, ["api/password", "cluster/data/CURRENT", "plugins/robot"].into_iter()).unwrap();
         assert_eq!(staged.used, [plugins, data]);
     }

@@ -26,7 +26,7 @@ fn places(root: &Path) -> Places {
     let data = root.join("data");
     let (plugins, plugin_data) = (root.join("plugins"), root.join("plugins/plugindata"));
     let (settings, start) = (root.join("wukongim.restored.yaml"), "start".to_owned());
-    Places { data, raft: None, plugins, plugin_data, root: root.to_owned(), settings, start, is_bare: false, protections: Vec::new() }
+    Places { data, plugins, plugin_data, root: root.to_owned(), settings, start, ..Places::default() }
 }
 
 fn restored(file: &Path, increment: Option<&Path>, places: &Places, salvage: bool) -> Result<Exit, Failure> {
@@ -172,6 +172,23 @@ fn a_node_that_runs_and_a_log_elsewhere_are_seen() {
     fs::write(dir.path().join("log/CURRENT"), "").unwrap();
     assert!(restored(&file, None, &places, false).unwrap_err().message.contains("/log is not empty"));
     fs::remove_file(dir.path().join("log/CURRENT")).unwrap();
+    restored(&file, None, &places, false).unwrap();
+}
+
+/// Daemons that run without a supervisor do not record their data folder.
+#[test]
+fn a_daemon_in_the_runtime_folder_of_the_node_prevents_a_restore() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, config, root) = (dir.path().join("node.tar"), dir.path().join("w.yaml"), dir.path().display());
+    backup(&file, &[TABLE], MOMENT_MS, None);
+    fs::write(&config, format!("rootDir: {root}/node\nsupervisor: {{runtimeDir: {root}/run}}\n")).unwrap();
+    let places = Places::of(Some(&config), None, &Env::default()).unwrap();
+    let [ours, _other] = ["run/1001", "run/1002"].map(|folder| {
+        fs::create_dir_all(dir.path().join(folder)).unwrap();
+        std::os::unix::net::UnixListener::bind(dir.path().join(folder).join("node.sock")).unwrap()
+    });
+    assert_eq!(restored(&file, None, &places, false).unwrap_err().code, Exit::Temporary.code());
+    drop(ours);
     restored(&file, None, &places, false).unwrap();
 }
 

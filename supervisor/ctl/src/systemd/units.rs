@@ -7,20 +7,11 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::{Daemon, Exit, InstanceName, Pool};
 
 use crate::failure::Failure;
-use crate::installed::{SUPERVISOR, TARGET};
-use crate::names::{self, unit};
+use crate::names::{self, of_unit as instance, unit};
 
 /// Properties to query for each unit.
 pub(crate) const PROPERTIES: [&str; 8] =
     ["Id", "ActiveState", "SubState", "Result", "MainPID", "NRestarts", "StatusText", "ActiveEnterTimestampMonotonic"];
-
-/// Instance of a unit. `None` for other units.
-pub(crate) fn instance(unit: &str) -> Option<InstanceName> {
-    let name = unit.strip_prefix("wk-")?.strip_suffix(".service")?;
-    let (file, slot) = name.split_once('@').unwrap_or((name, "0"));
-    let daemon = Daemon::ALL.into_iter().find(|d| d.file_name() == file)?;
-    Some(InstanceName { daemon, slot: slot.parse().ok()? })
-}
 
 /// Known units: those in `list` (from `systemctl list-units` or `Wants=`), those of `configured` slots, and those of a default node.
 pub(crate) fn known(list: &str, configured: &[(Pool, u16)]) -> Vec<String> {
@@ -29,40 +20,6 @@ pub(crate) fn known(list: &str, configured: &[(Pool, u16)]) -> Vec<String> {
     let slots = configured.iter().flat_map(|(pool, slots)| (0..*slots).map(|slot| InstanceName { daemon: Daemon::Worker(*pool), slot }));
     let all: BTreeSet<InstanceName> = listed.chain(default).chain(slots).collect();
     all.into_iter().map(unit).collect()
-}
-
-/// Data that shows whether the node runs under the supervisor or as separate units.
-#[derive(Debug, Default, Clone, Copy)]
-pub(crate) struct Ways<'a> {
-    /// Output of `systemctl show` with [`WAYS`] for the supervisor's unit, the target and the units of the daemons.
-    pub(crate) shown: &'a str,
-    /// Whether the node last ran as separate units.
-    pub(crate) last: bool,
-}
-
-/// Properties to query for [`Ways`].
-pub(crate) const WAYS: &str = "--property=Id,ActiveState,UnitFileState";
-
-impl Ways<'_> {
-    /// Whether commands are for the separate units: they are running or changing, or they ran last, or the next boot starts them.
-    pub(crate) fn native(self) -> bool {
-        let blocks = self.shown.split("\n\n").map(|block| block.lines().filter_map(|l| l.split_once('=')).collect::<BTreeMap<_, _>>());
-        let blocks: Vec<_> = blocks.collect();
-        let value =
-            |id: &str, key: &str| blocks.iter().find(|b| b.get("Id") == Some(&id)).and_then(|b| b.get(key).copied()).unwrap_or_default();
-        let moves = |state: &str| ["active", "activating", "deactivating", "reloading"].contains(&state);
-        if moves(value(TARGET, "ActiveState")) {
-            return true;
-        }
-        if moves(value(SUPERVISOR, "ActiveState")) {
-            return false;
-        }
-        let known = |b: &BTreeMap<&str, &str>| {
-            let state = b.get("ActiveState").copied().unwrap_or_default();
-            b.get("Id").is_some_and(|id| instance(id).is_some()) && (moves(state) || state == "failed")
-        };
-        blocks.iter().any(known) || self.last || value(TARGET, "UnitFileState") == "enabled"
-    }
 }
 
 /// Units for names of daemons, `worker` for all pools, or instances. Without names, all known units.
@@ -79,6 +36,12 @@ pub(crate) fn select(names: &[String], known: &[String]) -> Result<Vec<String>, 
         found.extend(of.into_iter().filter(|u| !found.contains(u)).collect::<Vec<_>>());
     }
     Ok(found)
+}
+
+/// Size of a pool with these units.
+pub(crate) fn size(pool: Pool, units: &[String]) -> u32 {
+    let slots = units.iter().filter_map(|unit| instance(unit)).filter(|name| name.daemon == Daemon::Worker(pool));
+    slots.map(|name| u32::from(name.slot) + 1).max().unwrap_or(1)
 }
 
 /// Units to start and units to stop, so that a pool has `slots`.
@@ -99,11 +62,14 @@ fn row(keys: &BTreeMap<&str, &str>, now: u64) -> Option<pb::InstanceStatus> {
     let number = |key: &str| text(key).parse::<u64>().unwrap_or(0);
     let name = instance(text("Id"))?;
     let said = text("StatusText");
+    let restarts = || (State::Backoff, format!("ended ({}), about to be started again", text("Result")));
     let (state, why) = match (text("ActiveState"), text("SubState")) {
         ("active" | "reloading", _) if said.starts_with("says that") => (State::Degraded, said.to_owned()),
         // The daemon that serves the node table names missing daemons in its status text.
         ("active" | "reloading", _) => (State::Ready, if said == "ready" { String::new() } else { said.to_owned() }),
-        ("activating", "auto-restart") => (State::Backoff, format!("ended ({}), about to be started again", text("Result"))),
+        ("activating", "auto-restart") => restarts(),
+        // The pause after repeated crashes is a stop command of the unit.
+        ("deactivating", "stop-post") if text("Result") != "success" => restarts(),
         ("activating", _) if said.starts_with("waiting") => (State::Waiting, said.to_owned()),
         ("activating", _) => (State::Starting, if said.is_empty() { "not ready yet".to_owned() } else { said.to_owned() }),
         ("deactivating", _) => (State::Draining, "stopping".to_owned()),
@@ -186,27 +152,9 @@ mod tests {
     }
 
     #[test]
-    fn commands_go_to_the_way_that_runs_or_ran_last() {
-        let shown = |supervisor: &str, target: &str, cluster: &str, enabled: &str| {
-            [("wukongim.service", supervisor, "disabled"), ("wukongim.target", target, enabled), ("wk-cluster.service", cluster, "static")]
-                .map(|(id, active, file)| format!("Id={id}\nActiveState={active}\nUnitFileState={file}\n"))
-                .join("\n")
-        };
-        let native = |shown: &str, last| Ways { shown, last }.native();
-        for state in ["active", "activating", "deactivating"] {
-            assert!(native(&shown("inactive", state, "inactive", "disabled"), false), "{state}");
-            assert!(native(&shown("inactive", "inactive", state, "disabled"), false), "a unit of it: {state}");
-            assert!(!native(&shown(state, "inactive", "failed", "enabled"), true), "the supervisor: {state}");
-        }
-        assert!(native(&shown("inactive", "inactive", "failed", "disabled"), false));
-        assert!(native(&shown("inactive", "inactive", "inactive", "enabled"), false), "the next boot starts it");
-        assert!(native(&shown("failed", "inactive", "inactive", "disabled"), true), "it was the last that ran");
-        assert!(!native(&shown("inactive", "inactive", "inactive", "disabled"), false) && !native("", false));
-    }
-
-    #[test]
     fn scaling_names_what_to_start_and_to_stop() {
         let known = known("wk-worker-push@1.service l\nwk-worker-push@4.service l\n", &[]);
+        assert_eq!([size(Pool::Push, &known), size(Pool::User, &known)], [5, 1]);
         assert_eq!(
             scaled(Pool::Push, 2, &known),
             (names(&["wk-worker-push@0.service", "wk-worker-push@1.service"]), names(&["wk-worker-push@4.service"]))

@@ -38,7 +38,7 @@ fn a_share_moves_when_everybody_is_ready_and_step_by_step() {
     world.turn();
     world.meet();
     assert_eq!((world.pool(CHANNEL), world.table.epoch()), ((2, 0, false), 4));
-    assert_eq!((world.last().code(), world.last().message.as_str()), (0, "worker.channel has 2 slots"));
+    assert_eq!((world.last().code(), world.last().message.as_str()), (0, "worker.channel has 2 workers"));
 }
 
 #[test]

@@ -61,7 +61,7 @@ struct Log<'a> {
 /// Reads the last lines of a log, oldest first.
 pub(super) async fn last(mut control: Supervisor, name: &str, lines: u32) -> Result<Vec<LogRow>, tonic::Status> {
     let read = async {
-        let request = LogsRequest { names: vec![name.to_owned()], lines, follow: false };
+        let request = LogsRequest { names: vec![name.to_owned()], lines, ..Default::default() };
         let (mut stream, mut found) = (control.logs(request).await?.into_inner(), Vec::new());
         while let Some(line) = stream.message().await? {
             found.push(LogRow::of(&line.text));

@@ -116,7 +116,7 @@ async fn events(mut supervisor: Supervisor) -> Result<String, String> {
 
 async fn logs(mut supervisor: Supervisor) -> Result<String, String> {
     in_time(async {
-        let request = pb::LogsRequest { names: Vec::new(), lines: LOG_LINES, follow: false };
+        let request = pb::LogsRequest { lines: LOG_LINES, ..Default::default() };
         let (mut stream, mut text) = (supervisor.logs(request).await?.into_inner(), String::new());
         while let Some(line) = stream.message().await? {
             writeln!(text, "{} {}", line.instance, line.text).unwrap_or_default();

@@ -1,5 +1,6 @@
 //! Boots Debian with systemd as PID 1 in a container (systemd-nspawn) or a virtual machine. There `boot.sh` installs the package, runs the
-//! node under a supervisor and as separate units, kills, stops and removes it. Only the cached file tree and the kernel remain on this
+//! node under a supervisor and as separate units, kills, stops and removes it. Then `boot/reboots.sh` enables each set of units and
+//! reboots. Only the cached file tree and the kernel remain on this
 //! machine.
 
 use std::fs;
@@ -7,25 +8,30 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 
-use crate::build::Profile;
-use crate::steps::{say, spinner};
+use crate::build::{Profile, target};
+use crate::steps::{quiet, say, spinner};
+use crate::workspace::root;
 use crate::{deb, debian};
 
 mod vm;
 
-/// Script that runs inside.
-const SCRIPT: &str = include_str!("boot.sh");
-/// Part of the script that tests limits.
-const LIMITS: &str = include_str!("boot/limits.sh");
-/// Files that the script needs.
-const INPUT: [&str; 3] = ["wukongim.deb", "boot.sh", "limits.sh"];
+/// The script that runs inside, and its parts.
+const SCRIPTS: [(&str, &str); 3] =
+    [("boot.sh", include_str!("boot.sh")), ("limits.sh", include_str!("boot/limits.sh")), ("reboots.sh", include_str!("boot/reboots.sh"))];
+/// File name of the package.
+const PACKAGE: &str = "wukongim.deb";
+/// Maximum number of boots that the script may ask for.
+const BOOTS_MAX: usize = 5;
 /// Packages in addition to a minimal system.
 const PACKAGES: &str = "systemd,systemd-sysv,dbus,procps,libstdc++6";
 /// Unit that runs the script and then powers off. `LOG` is replaced by the target of its output.
 const UNIT: &str = "[Unit]\nDescription=boot test\nAfter=multi-user.target\n\n[Service]\nType=oneshot\nExecStart=/bin/bash /wk/in/boot.sh\n\
 StandardOutput=file:LOG\nStandardError=inherit\nExecStopPost=/bin/systemctl poweroff --no-block\nTimeoutStartSec=2000\n";
+/// Arguments for systemd. Login prompts are masked, because for five seconds after a boot they hold copies of all sockets of systemd
+/// (`Type=idle`), so that ports stay in use after their units have stopped.
+const SYSTEMD_ARGUMENTS: [&str; 3] = ["systemd.wants=wk-boot.service", "systemd.mask=console-getty.service", "systemd.mask=getty.target"];
 /// Timeout for the whole boot. Unit: s.
 const PATIENCE_S: &str = "2400";
 
@@ -37,6 +43,9 @@ pub(crate) struct Options {
     /// Boot a virtual machine instead of a container, which also tests the limits of control groups
     #[arg(long)]
     vm: bool,
+    /// Pack the programs that are already in the target folder
+    #[arg(long)]
+    no_build: bool,
 }
 
 /// Builds the package, boots, and shows the output of the script.
@@ -48,22 +57,29 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let (input, output) = (work.path().join("in"), work.path().join("out"));
     fs::create_dir_all(&output)?;
     fs::create_dir_all(&input)?;
-    deb::build(Profile::of(options.release), Some(&input.join("wukongim.deb")))?;
+    let (profile, package) = (Profile::of(options.release), input.join(PACKAGE));
+    if options.no_build { deb::pack(profile, &target(&root()), Some(&package)) } else { deb::build(profile, Some(&package)) }?;
     let tree = debian::tree(debian::Tree { folder: "debian12", packages: PACKAGES, newest: "usr/bin/pgrep" })?;
-    fs::write(input.join("boot.sh"), SCRIPT)?;
-    fs::write(input.join("limits.sh"), LIMITS)?;
+    SCRIPTS.iter().try_for_each(|(name, text)| fs::write(input.join(name), text))?;
     fs::write(input.join("wk-boot.service"), UNIT.replace("LOG", if options.vm { vm::LOG_DEVICE } else { "/wk/out/log" }))?;
-    let began = Instant::now();
-    let booted = if options.vm { vm::boot(&tree, work.path()) } else { boot(&tree, work.path()) };
-    // A serial console ends lines with CR and LF.
-    let log = String::from_utf8_lossy(&fs::read(output.join("log")).unwrap_or_default()).replace('\r', "");
-    say(log.trim_end());
-    say(&format!("up for {:.0} s", began.elapsed().as_secs_f64()));
-    if log.trim_end().ends_with("boot test passed") {
-        return Ok(());
+    // The disk is a copy of the file tree, so that it keeps its changes from one boot to the next.
+    let disk = work.path().join("disk");
+    if options.vm { vm::make_disk(&tree, &disk, &input) } else { quiet(Command::new("cp").arg("-a").arg(&tree).arg(&disk)) }?;
+    for _ in 0..BOOTS_MAX {
+        fs::write(output.join("log"), "")?;
+        let began = Instant::now();
+        let booted = if options.vm { vm::boot(&disk, work.path()) } else { boot(&disk, work.path()) };
+        // A serial console ends lines with CR and LF.
+        let log = String::from_utf8_lossy(&fs::read(output.join("log"))?).replace('\r', "");
+        say(log.trim_end());
+        say(&format!("up for {:.0} s", began.elapsed().as_secs_f64()));
+        match log.trim_end().lines().last() {
+            Some("boot test passed") => return Ok(()),
+            Some("boot again") => booted?,
+            _ => return booted.and(Err(anyhow!("the boot test failed"))),
+        }
     }
-    booted?;
-    bail!("the boot test failed")
+    bail!("the boot test did not end within {BOOTS_MAX} boots")
 }
 
 /// Reason why this machine cannot boot a container or a virtual machine.
@@ -89,15 +105,15 @@ fn missing(vm: bool) -> Option<String> {
     (!isolated.is_ok_and(|s| s.success())).then(|| "this machine does not allow mounts in a namespace of its own".into())
 }
 
-/// Boots the file tree with a temporary layer over it. Returns when it has powered off.
+/// Boots the file tree. Returns when it has powered off.
 fn boot(tree: &Path, work: &Path) -> anyhow::Result<()> {
     let bind = |kind: &str, from: &str, to: &str| format!("--{kind}={}:{to}", work.join(from).display());
     let bar = spinner("booting Debian, testing both sets of units");
     let mut command = Command::new("timeout");
-    command.args(["--kill-after=10", PATIENCE_S, "systemd-nspawn", "--quiet", "--boot", "--private-network", "--volatile=overlay"]);
+    command.args(["--kill-after=10", PATIENCE_S, "systemd-nspawn", "--quiet", "--boot", "--private-network", "--link-journal=no"]);
     command.args(["--register=no", "--keep-unit", &format!("--machine=wkboot{}", std::process::id())]).arg("--directory").arg(tree);
     command.args([bind("bind-ro", "in", "/wk/in"), bind("bind", "out", "/wk/out")]);
-    command.arg(bind("bind-ro", "in/wk-boot.service", "/etc/systemd/system/wk-boot.service")).arg("systemd.wants=wk-boot.service");
+    command.arg(bind("bind-ro", "in/wk-boot.service", "/etc/systemd/system/wk-boot.service")).args(SYSTEMD_ARGUMENTS);
     let output = command.env("SYSTEMD_NSPAWN_UNIFIED_HIERARCHY", "1").stdin(Stdio::null()).output().context("run systemd-nspawn");
     bar.finish_and_clear();
     let output = output?;

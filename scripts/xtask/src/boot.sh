@@ -1,10 +1,12 @@
 #!/bin/bash
 # Runs as root inside a Debian that systemd has booted. The package is in /wk/in. The output is the log of the test.
-# The last line is `boot test passed`, or names the step that failed.
+# The last line is `boot test passed`, `boot again` (reboots.sh), or names the step that failed.
 # No pipefail: `grep -q` exits at the first match, and the program that writes to it then fails.
 set -u
 SLOTS='cluster gateway api worker-user@0 worker-channel@0 worker-push@0 plugin-host'
 step='begin'
+# File with the name of the function that the next boot runs.
+NEXT_BOOT=/var/lib/wk-boot-next
 # Factor for all deadlines, which are meant for an idle machine. An emulated processor needs more time.
 slow=4
 [ "$(systemd-detect-virt)" = qemu ] && slow=8
@@ -127,8 +129,41 @@ nothing_left() {
   local end=$((SECONDS + 10 * slow)) left
   while left=$(leftovers); [ -n "$left" ]; do [ $SECONDS -lt $end ] || fail "left are $left"; sleep 0.1; done
 }
+is_ready() { wkctl status >/dev/null 2>&1; }
+# has_low_priority PATTERN: whether a thread of this daemon has lowered its priority.
+has_low_priority() { ps -L -o ni= -p "$(of_ours -o -f "$1")" | grep -q '^ *[1-9]'; }
+# lowers_priorities APPLY: checks the cluster daemon, and the api with a port for clients. APPLY is a command that applies the configuration.
+lowers_priorities() {
+  configure $'tokenAuthOn: true\nclients: {addr: "127.0.0.1:5400"}'
+  eval "$1" >/dev/null || fail "$1"
+  for name in wk-api wk-cluster; do until_ok 10 has_low_priority $name; done
+  configure ''
+  eval "$1" >/dev/null || fail "$1"
+}
+# restores UNIT: checks that a restore is refused while the node runs under this set, and then restores as docs/backup.md says.
+restores() {
+  local data=/var/lib/wukongim/data backup=/tmp/node.tar
+  wkctl backup $backup || fail "no backup"
+  mv $data $data.moved
+  exits 75 "\`systemctl stop $1\`" wkctl restore $backup
+  exits 75 "\`systemctl stop $1\`" wkctl restore $backup --data $data
+  [ ! -e $data ] || fail "the refused restore wrote $(find $data)"
+  mv $data.moved $data
+  wkctl restore $backup --data /tmp/other || fail "a restore for another node is refused"
+  systemctl stop wukongim wukongim.target wk-cluster || fail "stop"
+  ! of_ours -a || fail "the stop did not wait for all daemons"
+  mv $data $data.moved
+  wkctl restore $backup >/tmp/said || fail "restore"
+  [ "$(tail -n 1 /tmp/said)" = "start the node: systemctl start $1" ] || fail "the restore says $(cat /tmp/said)"
+  wkctl start >/dev/null && systemctl -q is-active "$1" || fail "wkctl start"
+  until_ok 20 is_ready
+  in_history "$(printf 'message 1' | base64)" || fail "the first message is lost"
+  rm -r $backup $data.moved /tmp/other
+}
 
 . /wk/in/limits.sh
+. /wk/in/reboots.sh
+[ ! -e $NEXT_BOOT ] || "$(cat $NEXT_BOOT)"
 
 step "install"
 [ "$(cat /proc/1/comm)" = systemd ] || fail "PID 1 is not systemd"
@@ -166,7 +201,7 @@ step "supervisor: start"
 systemctl start wukongim || fail "start"
 systemctl show -P StatusText wukongim
 # The unit is active when the required daemons are ready. The others may need a little longer.
-until_ok 20 eval 'wkctl status >/dev/null'
+until_ok 20 is_ready
 wkctl status
 until_ok 20 answers_200 5300 GET /readyz
 send 1
@@ -206,12 +241,28 @@ wkctl scale worker.channel=2 || fail "scale"
 wkctl roll worker.channel || fail "roll"
 wkctl scale worker.channel=1 || fail "scale back"
 supervisor=$(main_pid wukongim)
-wkctl stop || fail "stop"
+exits 0 'start the node with `wkctl start` or `systemctl restart wukongim`' wkctl stop
 exits 3 'down' wkctl status
+until_ok 10 eval 'systemctl show -P StatusText wukongim | grep -q "wkctl start"'
 wkctl start || fail "start"
 [ "$(main_pid wukongim)" = "$supervisor" ] || fail "the supervisor was restarted"
 client_end; client_begin
 send 1b
+
+step "supervisor: threads lower their priority"
+lowers_priorities 'wkctl reload && wkctl restart api'
+
+step "supervisor: systemctl reload fails for a refused file, and asks for no daemon-reload"
+configure 'workers: {push: many}'
+! systemctl reload wukongim 2>/tmp/said || fail "the reload succeeded"
+! grep daemon-reload /tmp/said || fail "systemctl asks for daemon-reload"
+until_ok 10 eval 'systemctl show -P StatusText wukongim | grep -q "configuration file refused"'
+exits 0 'workers.push' wkctl status
+configure ''
+systemctl reload wukongim || fail "reload"
+! wkctl status | grep refused || fail "the status still names the refusal"
+[ "$(main_pid wukongim)" = "$supervisor" ] || fail "the supervisor was restarted"
+exits 0 'loaded (/lib/systemd/system/wukongim.service' eval 'systemctl status wukongim | sed s,/usr/lib,/lib,'
 
 step "supervisor: kill -9 of every daemon"
 for name in $KINDS; do
@@ -227,7 +278,7 @@ before=$(pids); supervisor=$(main_pid wukongim)
 arrivals
 kill -9 "$supervisor"
 until_ok 20 new_main_pid wukongim "$supervisor"
-until_ok 20 eval 'wkctl status >/dev/null'
+until_ok 20 is_ready
 [ "$(pids)" = "$before" ] || fail "daemons were $before, are $(pids)"
 for port in 5100 5200 5001 5300; do holds "$(main_pid wukongim)" $port || fail "the new supervisor does not have the listener of $port"; done
 client_alive
@@ -246,7 +297,7 @@ step "supervisor: hangs (SIGSTOP), the watchdog ends it, the daemons keep runnin
 before=$(pids); supervisor=$(main_pid wukongim)
 kill -STOP "$supervisor"
 until_ok 60 new_main_pid wukongim "$supervisor"
-until_ok 20 eval 'wkctl status >/dev/null'
+until_ok 20 is_ready
 journal -u wukongim | grep -q 'Watchdog timeout' || fail "it was not the watchdog"
 [ "$(pids)" = "$before" ] || fail "daemons were $before, are $(pids)"
 client_alive
@@ -282,16 +333,32 @@ fi
 
 step "supervisor: the package is installed again while it runs, then the supervisor replaces itself"
 before=$(pids); supervisor=$(main_pid wukongim)
-dpkg -i /wk/in/wukongim.deb || fail "dpkg -i"
+exits 0 '(systemctl restart wukongim)' dpkg -i /wk/in/wukongim.deb
 [ "$(main_pid wukongim)" = "$supervisor" ] && [ "$(pids)" = "$before" ] || fail "an upgrade touched the processes"
 client_alive
 wkctl reexec || fail "reexec"
-until_ok 20 eval 'wkctl status >/dev/null'
+until_ok 20 is_ready
 [ "$(main_pid wukongim)" = "$supervisor" ] && [ "$(pids)" = "$before" ] || fail "reexec changed the processes"
 client_alive
 limits_stand
 send 3b
 client_end
+
+step "supervisor: wkctl start starts the unit"
+wkctl stop --supervisor >/dev/null || fail "wkctl stop"
+until_ok 20 eval '[ "$(systemctl is-active wukongim)" = inactive ]'
+for verb in status stop 'start api' '--node 7 start'; do exits 69 'no supervisor runs' wkctl $verb; done
+exits 0 'systemctl start wukongim.service' wkctl start --dry-run
+exits 77 'as root' runuser -u alice -- wkctl start
+configure 'workers: {push: many}'
+exits 78 'wksupervisor check' wkctl start
+configure ''
+exits 0 'started wukongim.service' wkctl start --timeout 2m
+is_ready || fail "wkctl start did not wait for all daemons"
+wkctl stop --supervisor >/dev/null && wkctl start -o json | tail -n 1 | grep -q '"code":0' || fail "a start right after a stop"
+
+step "supervisor: a restore, which is refused while the node runs"
+restores wukongim
 
 step "supervisor: a backup by its unit"
 systemctl enable --now wukongim-backup.timer || fail "the timer is not enabled"
@@ -340,6 +407,17 @@ until_ok 30 new_main_pid wk-gateway "$before"
 until_ok 20 answers_200 5300 GET /readyz
 send 5
 
+step "units: a crash loop is slowed down, but never given up"
+crash() { before=$(main_pid "$1"); kill -9 "$before"; until_ok 20 new_main_pid "$1" "$before"; }
+for _ in $(seq 32); do rm -f /run/wukongim/*.crashed; crash wk-worker-push@0; done
+touch /run/wukongim/wk-worker-push@0.crashed; began=$SECONDS
+crash wk-worker-push@0
+[ $((SECONDS - began)) -ge 2 ] || fail "no pause after a repeated crash"
+until_ok 20 answers_200 5300 GET /readyz
+
+step "units: threads lower their priority"
+lowers_priorities 'wkctl restart api'
+
 step "units: out of memory"
 limits_kill_unit
 send 5b
@@ -355,29 +433,35 @@ arrivals_end
 
 step "units: wkctl"
 client_begin
-until_ok 20 eval 'wkctl status >/dev/null'
+until_ok 20 is_ready
 wkctl status
 for pool in user channel push; do
-  wkctl scale worker.$pool=2 || fail "wkctl scale"
+  exits 0 "worker.$pool has 2 workers" wkctl scale worker.$pool=+1
   systemctl -q is-active wk-worker-$pool@1 || fail "the second $pool worker does not run"
   send "6-$pool"
   began=$SECONDS
-  wkctl scale worker.$pool=1 || fail "wkctl scale back"
+  exits 0 "worker.$pool has 1 worker" wkctl scale worker.$pool=-1
   took=$((SECONDS - began))
   ! systemctl -q is-active wk-worker-$pool@1 || fail "the second $pool worker still runs"
   journal -u wk-worker-$pool@1 | grep -q ' leaving' || fail "the second $pool worker did not hand over its buckets"
   ! journalctl --no-pager -u wk-worker-$pool@1 | grep 'nobody has taken the share over' || fail "no $pool worker took over the buckets"
   [ $took -lt $((8 * slow)) ] || fail "it took $took s"
 done
-for verb in 'roll worker' 'why api' 'events' 'reload' 'reexec' 'analyze'; do
+for verb in 'roll worker' 'why api' 'events' 'reload' 'reexec' 'analyze' 'top' 'metrics'; do
   wkctl $verb >/tmp/said 2>&1 && fail "wkctl $verb succeeded without a supervisor"
   grep -q 'works only with the supervisor' /tmp/said || fail "wkctl $verb says: $(cat /tmp/said)"
 done
 wkctl status -o json | grep -q '"overall": "ready"' || fail "wkctl status -o json"
+for verb in nodes plugins webhooks alerts; do wkctl $verb >/dev/null || fail "wkctl $verb"; done
+exits 64 '1 to 64 workers' wkctl scale worker.push=-1
 wkctl logs -n 3 cluster | grep -q . || fail "wkctl logs"
+wkctl logs -n 3 --level warn >/tmp/said && [ "$(grep -cE 'Z +(WARN|ERROR) ' /tmp/said)" = 3 ] || fail "wkctl logs --level: $(cat /tmp/said)"
+wkctl logs -f -n 0 --level info api >/tmp/followed & follower=$!
 before=$(main_pid wk-api)
-wkctl restart api || fail "wkctl restart"
+exits 0 'restarted api@0' wkctl restart api
 [ "$(main_pid wk-api)" != "$before" ] || fail "the api was not restarted"
+until_ok 20 grep -q "wk-api\[$(main_pid wk-api)\].* INFO " /tmp/followed
+kill $(pgrep -P $follower) $follower
 send 6
 client_alive
 
@@ -391,7 +475,7 @@ for name in gateway:5100 api:5001; do
   wkctl start $name || fail "wkctl start"
   until_ok 20 knocks $port
 done
-until_ok 20 eval 'wkctl status >/dev/null'
+until_ok 20 is_ready
 
 step "units: a daemon that refuses its configuration is not restarted by new connections"
 configure 'webhook: {httpAddr: "nowhere"}'
@@ -405,10 +489,13 @@ client_begin
 
 step "units: the package is installed again while they run"
 before=$(pids)
-dpkg -i /wk/in/wukongim.deb || fail "dpkg -i"
+exits 0 'systemctl restart wukongim.target' dpkg -i /wk/in/wukongim.deb
 [ "$(pids)" = "$before" ] || fail "an upgrade touched the processes"
 client_alive
 client_end
+
+step "units: a restore, which is refused while the node runs"
+restores wukongim.target
 
 step "units: stop"
 systemctl stop wukongim.target || fail "stop"
@@ -425,8 +512,8 @@ wkctl stop || fail "wkctl stop"
 nothing_left
 exits 3 'systemd units' wkctl status
 exits 77 'as root' runuser -u alice -- wkctl start
-wkctl start || fail "wkctl start"
-until_ok 20 eval 'wkctl status >/dev/null'
+exits 0 'started wukongim.target' wkctl start
+until_ok 20 is_ready
 exits 64 '--deep works only with the supervisor' wkctl status --deep
 exits 69 'without --node and --runtime' wkctl --node 1001 status
 exits 4 'did you mean worker.user@0?' wkctl restart worker.user@5
@@ -436,7 +523,7 @@ send 6b
 step "units: two channel workers by the configuration"
 configure 'workers: {channel: 2}'
 wkctl restart || fail "wkctl restart"
-until_ok 20 eval 'wkctl status >/dev/null'
+until_ok 20 is_ready
 systemctl -q is-active wk-worker-channel@1 || fail "the second channel worker does not run"
 client_begin
 send 6c
@@ -451,7 +538,7 @@ systemctl --no-block start wukongim.target || fail "start"
 until_ok 20 eval 'systemctl show -P StatusText wk-cluster | grep -q "clients wait for wk-worker-channel@2: systemctl start wk-worker-channel@2"'
 exits 1 'clients wait for wk-worker-channel@2' wkctl status
 wkctl start || fail "wkctl start"
-until_ok 20 eval 'wkctl status >/dev/null'
+until_ok 20 is_ready
 send 6d
 
 step "units: other addresses by the configuration, and back"
@@ -484,4 +571,5 @@ left=$(find / -xdev \( -name '*wukongim*' -o -name 'wk-*' -o -name 'wksupervisor
   ! -path '/tmp/*' ! -path '/var/log/journal/*' ! -path '/run/log/*' ! -path '/usr/share/doc/*' ! -path '/wk/*' ! -path '/var/backups/*' 2>/dev/null)
 [ -z "$left" ] || fail "the purge left $left"
 getent passwd wukongim >/dev/null || fail "the account is gone"
-echo "boot test passed"
+
+first_boot

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail};
 
-use super::{INPUT, PATIENCE_S};
+use super::{PACKAGE, PATIENCE_S, SCRIPTS, SYSTEMD_ARGUMENTS};
 use crate::deb;
 use crate::steps::{quiet, spinner};
 
@@ -29,11 +29,9 @@ pub(super) fn missing() -> Option<String> {
     Some(format!("the Debian package {package} is not installed"))
 }
 
-/// Boots the file tree from a disk image. Returns when it has powered off. The output of the script is in `out/log`.
-pub(super) fn boot(tree: &Path, work: &Path) -> anyhow::Result<()> {
-    let (kernel, disk) = (kernel()?, work.join("disk"));
-    quiet(Command::new("mke2fs").args(["-q", "-t", "ext4", "-m", "0", "-d"]).arg(tree).arg(&disk).arg(DISK))?;
-    fill(&disk, work)?;
+/// Boots a disk image. Returns when it has powered off. The output of the script is in `out/log`.
+pub(super) fn boot(disk: &Path, work: &Path) -> anyhow::Result<()> {
+    let kernel = kernel()?;
     let bar = spinner("booting Debian in a virtual machine, testing both sets of units: some minutes");
     let mut command = Command::new("timeout");
     command.args(["--kill-after=10", PATIENCE_S, "qemu-system-x86_64", "-machine", "q35"]);
@@ -57,18 +55,18 @@ pub(super) fn boot(tree: &Path, work: &Path) -> anyhow::Result<()> {
 
 /// Arguments for the kernel and systemd. The login on the console is disabled, because it would wait for udev, which is not installed.
 fn arguments() -> String {
-    "root=/dev/nvme0n1 rw console=ttyS0 panic=-1 quiet systemd.mask=serial-getty@ttyS0.service systemd.wants=wk-boot.service".into()
+    format!("root=/dev/nvme0n1 rw console=ttyS0 panic=-1 quiet systemd.mask=serial-getty@ttyS0.service {}", SYSTEMD_ARGUMENTS.join(" "))
 }
 
-/// Copies the input of the script to the disk.
-fn fill(disk: &Path, work: &Path) -> anyhow::Result<()> {
-    let input = work.join("in");
+/// Creates a disk image with the file tree and the input of the script.
+pub(super) fn make_disk(tree: &Path, disk: &Path, input: &Path) -> anyhow::Result<()> {
+    quiet(Command::new("mke2fs").args(["-q", "-t", "ext4", "-m", "0", "-d"]).arg(tree).arg(disk).arg(DISK))?;
     let mut commands = String::from("mkdir /wk\nmkdir /wk/in\n");
-    for name in INPUT {
+    for name in SCRIPTS.map(|(name, _)| name).into_iter().chain([PACKAGE]) {
         commands += &format!("write {} /wk/in/{name}\n", input.join(name).display());
     }
     commands += &format!("write {} /etc/systemd/system/wk-boot.service\n", input.join("wk-boot.service").display());
-    let file = work.join("fill");
+    let file = disk.with_extension("commands");
     fs::write(&file, commands)?;
     quiet(Command::new("debugfs").args(["-w", "-f"]).arg(file).arg(disk))
 }

@@ -31,6 +31,7 @@ const OTHER_VARS: &[&str] = &[
     "WK_BIN_DIR",
     "WK_FAULT",
     "WK_HANDOVER",
+    "WK_REEXEC",
     "WK_CONFIG",
     "WK_NODE",
     "WK_SDK_DIR",

@@ -80,6 +80,9 @@ pub const PASSED_AGAIN_MAX: u32 = 2;
 pub const PASSED_BODY_KEPT_MAX: usize = 1 << 20;
 /// Memory of all bodies that are kept for a retry. Requests whose bodies do not fit are sent once. Unit: KiB.
 pub const PASSED_BODIES_KEPT_KIB: usize = 64 << 10;
+/// Part of a client's body that is read in advance without counting towards [`PASSED_BODIES_KEPT_KIB`], so that large bodies cannot lock out small
+/// ones. Unit: bytes.
+pub const PASSED_BODY_FREE: usize = 4 << 10;
 /// Requests of clients that a node forwards at a time. Each needs its own connection between the nodes. Further ones wait for [`CLIENT_PATIENCE`].
 pub const PASSED_CLIENT_REQUESTS: usize = 64;
 /// Like [`PASSED_CLIENT_REQUESTS`], for requests whose body is not complete after [`PASSED_BODY_WAIT`], or is larger than [`CLIENT_BODY_BYTES_MAX`].

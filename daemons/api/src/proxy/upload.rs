@@ -10,7 +10,7 @@ use hyper::body::{Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::limits::PASSED_BODY_KEPT_MAX;
+use crate::limits::{PASSED_BODY_FREE, PASSED_BODY_KEPT_MAX};
 
 /// A body that can be sent several times, one after the other.
 pub(super) struct Kept {
@@ -24,7 +24,7 @@ struct State {
     ahead: Vec<u8>,
     /// A copy of the received bytes, because a slice would keep the whole read buffer in memory. Empty if the body is too large.
     kept: Vec<u8>,
-    /// Permit for the memory of `kept`.
+    /// Permit for the memory of `ahead`, and later of `kept`.
     room: Option<OwnedSemaphorePermit>,
     rooms: Arc<Semaphore>,
     /// Whether all received bytes are kept.
@@ -71,14 +71,18 @@ impl Kept {
         Self { state: Arc::new(Mutex::new(state)), size }
     }
 
-    /// Reads the body before it is sent. Returns false if it is broken, or larger than `bytes_max`.
+    /// Reads the body before it is sent. Returns false if it is broken, larger than `bytes_max`, or if there is no memory for it.
     ///
     /// # Cancel safety
     /// Safe: the bytes that were read are sent first.
     pub(super) async fn read_ahead(&self, bytes_max: usize) -> bool {
         poll_fn(|cx| {
             let mut state = self.state.lock();
-            while state.ahead.len() <= bytes_max && !state.is_broken {
+            while !state.is_broken {
+                let bytes = state.ahead.len();
+                if bytes > bytes_max || bytes > PASSED_BODY_FREE && !state.reserve(bytes) {
+                    break;
+                }
                 match ready!(Pin::new(&mut state.source).poll_frame(cx)) {
                     Some(Ok(frame)) => state.ahead.extend_from_slice(frame.data_ref().map_or(&[], |part| part)),
                     Some(Err(_)) => state.is_broken = true,
@@ -115,20 +119,22 @@ impl Kept {
 }
 
 impl State {
+    /// Extends the permit to this many bytes. False: there is no memory for them.
+    fn reserve(&mut self, bytes: usize) -> bool {
+        let has = self.room.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+        let lacks = u32::try_from(bytes.div_ceil(1024).saturating_sub(has)).unwrap_or(u32::MAX);
+        let Ok(more) = Arc::clone(&self.rooms).try_acquire_many_owned(lacks) else { return false };
+        match &mut self.room {
+            Some(room) => room.merge(more),
+            None => self.room = Some(more),
+        }
+        true
+    }
+
     fn keep(&mut self, part: &[u8]) {
         let bytes = self.kept.len() + part.len();
-        let has = self.room.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-        let lacks = bytes.div_ceil(1024).saturating_sub(has);
-        if self.is_whole && bytes <= PASSED_BODY_KEPT_MAX {
-            let more = u32::try_from(lacks).ok().and_then(|lacks| Arc::clone(&self.rooms).try_acquire_many_owned(lacks).ok());
-            if let Some(more) = more {
-                match &mut self.room {
-                    Some(room) => room.merge(more),
-                    None => self.room = Some(more),
-                }
-                self.kept.extend_from_slice(part);
-                return;
-            }
+        if self.is_whole && bytes <= PASSED_BODY_KEPT_MAX && self.reserve(bytes) {
+            return self.kept.extend_from_slice(part);
         }
         self.is_whole = false;
         self.kept = Vec::new();

@@ -1,5 +1,6 @@
 //! Reads of conversations with their newest messages (`docs/protocol/semantics.md` §7.2).
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use wk_proto::cluster::v1 as pb;
@@ -166,7 +167,7 @@ async fn page_of(
 ) -> Result<Selection, NodeError> {
     let (uid, unread, excluded) = (request.uid.as_str(), wants_unread(request), &request.exclude_channel_types.0);
     // Devices of one user may read lists with different filters at the same time.
-    let list = format!("{:?} {uid}", filter_first.then_some((unread, excluded)));
+    let list = format!("{:?} {uid}", filter_first.then(|| (unread, excluded.iter().collect::<BTreeSet<_>>())));
     // All conversations may fit on the first page.
     let most = if request.page == 1 { page(user_max, 1, request.page_size).end } else { user_max };
     if request.page <= 1

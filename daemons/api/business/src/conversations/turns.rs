@@ -80,7 +80,7 @@ impl Turns {
     }
 }
 
-/// Kept orders, limited by age and by the total number of channels.
+/// Kept orders, limited by age and by the total number of channels. An empty order counts as one channel.
 #[derive(Debug, Default)]
 struct Orders {
     by_uid: HashMap<Box<str>, (Instant, Arc<[ChannelKey]>)>,
@@ -92,7 +92,7 @@ struct Orders {
 impl Orders {
     fn put(&mut self, uid: &str, order: Arc<[ChannelKey]>, now: Instant) {
         self.remove(uid);
-        self.channels += order.len();
+        self.channels += order.len().max(1);
         self.by_uid.insert(uid.into(), (now, order));
         self.ages.push_back((now, uid.into()));
         self.forget(now);
@@ -120,7 +120,7 @@ impl Orders {
 
     fn remove(&mut self, uid: &str) {
         if let Some((_, order)) = self.by_uid.remove(uid) {
-            self.channels -= order.len();
+            self.channels -= order.len().max(1);
         }
     }
 }

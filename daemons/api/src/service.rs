@@ -387,6 +387,7 @@ async fn prepare_webhooks(context: &Context, parts: &Parts, running: &Running, e
     let names: Vec<&str> = endpoints.iter().map(|endpoint| endpoint.name()).collect();
     let shared = webhook::Parts {
         cluster: parts.data.clone(),
+        nodes: context.config().cluster.has_others().then(|| Owners::new(context.table(), parts.metrics.owner_retries.clone())),
         followers: Followers::new(Arc::new(parts.data.clone()), &running.webhooks_tasks, &running.webhooks_stop),
         config: parts.config.webhook.clone(),
         metrics: parts.metrics.clone(),

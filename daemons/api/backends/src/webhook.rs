@@ -40,6 +40,7 @@ pub use operate::RunningWebhooks;
 use wk_business::config::Webhook as Config;
 use wk_business::limits::KEEP_FOR_MAX;
 use wk_business::metrics::{ApiMetrics, EndpointMetrics};
+use wk_business::node::owners::Owners;
 
 use crate::limits::WEBHOOK_BODY_BYTES_MAX;
 
@@ -63,6 +64,8 @@ fn replay(endpoint: &str) -> String {
 pub struct Parts {
     /// Cluster that stores dead letters and spools.
     pub cluster: ClusterData,
+    /// Reports the settings of the other nodes. `None`: there are none.
+    pub nodes: Option<Owners>,
     /// Cursors in the journal.
     pub followers: Followers,
     /// Settings.
@@ -166,8 +169,7 @@ impl Prepared {
     /// Runs every endpoint until `stop`. Messages that are not confirmed by then stay in the journal for the next process.
     pub fn start(self, tasks: &TaskTracker, stop: &CancellationToken) -> Arc<RunningWebhooks> {
         let Self { parts, endpoints } = self;
-        let configured = parts.config.endpoints.clone();
-        let settling = names::settle(parts.cluster.clone(), parts.followers.clone(), parts.me, configured);
+        let settling = names::settle(parts.clone());
         let stopped = stop.clone();
         tasks.spawn(async move { stopped.run_until_cancelled(settling).await });
         if parts.config.replay_for > Duration::ZERO && endpoints.iter().any(|ready| ready.live.is_some()) {

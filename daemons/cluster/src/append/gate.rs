@@ -16,6 +16,7 @@ pub struct Gate {
     refusal: watch::Sender<Option<Refusal>>,
     disk_short: AtomicBool,
     log_slow: AtomicBool,
+    clocks_differ: AtomicBool,
     outage: Mutex<Outage>,
 }
 
@@ -50,6 +51,7 @@ impl Default for Gate {
             refusal: watch::channel(None).0,
             disk_short: AtomicBool::new(false),
             log_slow: AtomicBool::new(false),
+            clocks_differ: AtomicBool::new(false),
             outage: Mutex::default(),
         }
     }
@@ -98,6 +100,15 @@ impl Gate {
     /// Sets whether the disk of the log is too slow. Returns whether this has changed.
     pub fn set_log_slow(&self, slow: bool) -> bool {
         self.log_slow.swap(slow, Ordering::Relaxed) != slow
+    }
+
+    /// Whether the clocks of the nodes differ so much that nothing may be removed because of its age.
+    pub fn clocks_differ(&self) -> bool {
+        self.clocks_differ.load(Ordering::Relaxed)
+    }
+
+    pub fn set_clocks_differ(&self, differ: bool) {
+        self.clocks_differ.store(differ, Ordering::Relaxed);
     }
 
     /// Sets the reason why this node cannot store, and how long this may last before another node should serve.

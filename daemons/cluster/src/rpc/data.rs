@@ -194,6 +194,7 @@ impl Dispatch {
                 self.read(&self.slow_readers, answer, move |db| positions.count(db, &request, Instant::now()).map(ReplyResult::Readers));
             }
             Op::Events(request) => self.read(&self.readers, answer, move |db| events::read(db, request).map(ReplyResult::Events)),
+            Op::Spool(request) => self.read(&self.slow_readers, answer, reads::spool(request, self.appender.gate().clocks_differ())),
             slow => self.read(&self.slow_readers, answer, move |db| reads::slow(db, slow)),
         }
         None

@@ -40,10 +40,14 @@ pub(super) fn slow(db: &DataDb, op: Op) -> Result<ReplyResult, Refusal> {
         Op::Channels(request) => browse::channels(db, &request).map(ReplyResult::Channels),
         Op::Rows(request) => browse::rows(db, &request).map(ReplyResult::Rows),
         Op::Current(request) => browse::current(db, &request).map(ReplyResult::Current),
-        Op::Spool(request) => spool::oldest(db, &request).map(ReplyResult::Spool),
         Op::Dead(request) => dead::read(db, &request).map(ReplyResult::Dead),
         _ => Err(Refusal::rejected("request is not a read")),
     }
+}
+
+/// Returns the read of a spool. `clocks_differ` is passed on to the caller, which decides about the expiry of rows.
+pub(super) fn spool(request: pb::SpoolRequest, clocks_differ: bool) -> impl FnOnce(&DataDb) -> Result<ReplyResult, Refusal> {
+    move |db| spool::oldest(db, &request).map(|reply| ReplyResult::Spool(pb::SpoolReply { clocks_differ, ..reply }))
 }
 
 /// Runs a search, or lists the newest entries, unless the request has waited for too long. `asked`: time of the request.

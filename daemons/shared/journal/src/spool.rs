@@ -54,6 +54,8 @@ pub struct Oldest {
     pub bytes: u64,
     /// True when there are newer rows.
     pub more: bool,
+    /// True while the clocks of the nodes differ, so that the age of the rows is uncertain.
+    pub clocks_differ: bool,
 }
 
 /// A write failed.
@@ -201,7 +203,7 @@ impl Spool {
         };
         // UNTIL 0.4: a cluster daemon of an earlier release always begins with the oldest row.
         let rows = reply.rows.into_iter().map(row).filter(|row| after.is_none_or(|after| row.place > after));
-        Ok(Oldest { rows: rows.collect(), bytes: reply.bytes, more: reply.more })
+        Ok(Oldest { rows: rows.collect(), bytes: reply.bytes, more: reply.more, clocks_differ: reply.clocks_differ })
     }
 
     /// Removes rows.

@@ -217,6 +217,7 @@ async fn nothing_is_kept_for_a_default_endpoint_that_is_gone() {
     let parts = Parts {
         cluster: ClusterData::connect(TableWatch::from_channel(watch::channel(Arc::new(Table::default())).1)),
         followers: Followers::new(Arc::clone(&journal) as _, &tasks, &stop),
+        nodes: None,
         config: Config::default(),
         metrics: ApiMetrics::new(&registry),
         gauges: Arc::new(EndpointMetrics::new(&registry, &[])),

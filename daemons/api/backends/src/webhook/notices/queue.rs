@@ -27,7 +27,7 @@ use super::batch::Batch;
 use super::body::{Encoded, Keeper, Next, Notice, Rules, Unit};
 use super::store::Store;
 use super::{HELD_MAX, Held, refresh};
-use crate::limits::{SPOOL_AGE_MAX, SPOOL_READ_MAX, WEBHOOK_BODY_BYTES_MAX, WEBHOOK_IN_DOUBT_MAX};
+use crate::limits::{SPOOL_READ_MAX, WEBHOOK_BODY_BYTES_MAX, WEBHOOK_IN_DOUBT_MAX};
 use crate::webhook::endpoint::Endpoint;
 use crate::webhook::sender::Post;
 
@@ -118,6 +118,8 @@ pub(super) struct NoticeQueue {
     keep_at: Instant,
     store_dead_at: Instant,
     look_at: Instant,
+    /// Rows from before this time have expired, as of the last read of the spool. Unit: ms since 1970.
+    too_old_ms: u64,
     /// A known bug that tests can turn on, to check that they detect it.
     pub(super) bug: Option<Bug>,
 }
@@ -165,6 +167,7 @@ impl NoticeQueue {
             keep_at: now,
             store_dead_at: now,
             look_at: now + LOOK_EVERY,
+            too_old_ms: 0,
             bug: None,
         }
     }
@@ -366,7 +369,7 @@ impl NoticeQueue {
                     tracing::warn!(endpoint, event, reason, suppressed, "webhook failed");
                 }
                 let is_alone = batch.failed(&failure, now);
-                let expired = batch.expired(now_ms().saturating_sub(millis(SPOOL_AGE_MAX)), now);
+                let expired = batch.expired(self.too_old_ms, now);
                 self.metrics.webhook_lost.inc_by(notices(&expired));
                 if is_alone && expired.is_empty() {
                     return self.failed_alone(at, batch, &failure, Requests { taken, ..self.requests });

@@ -28,6 +28,7 @@ struct Memory {
     /// Refuses writes, as a full disk does.
     full: AtomicBool,
     disk_short: AtomicBool,
+    clocks_differ: AtomicBool,
     /// The next write is carried out, but its answer is lost.
     unsure: AtomicBool,
     /// Age of new rows. Unit: ms.
@@ -78,7 +79,12 @@ impl Store for Memory {
         let row = |(place, items): (&Place, &Vec<Item>)| Row { place: *place, bytes: 1, items: Ok(items.clone()) };
         let bytes = u64::try_from(rows.len()).unwrap();
         let next = || rows.iter().filter(|(place, _)| Some(**place) > after);
-        Ok(Oldest { rows: next().take(limit).map(row).collect(), bytes, more: next().count() > limit })
+        Ok(Oldest {
+            rows: next().take(limit).map(row).collect(),
+            bytes,
+            more: next().count() > limit,
+            clocks_differ: self.clocks_differ.load(Ordering::Relaxed),
+        })
     }
 
     async fn remove(&self, places: &[Place]) -> Result<(), CallError> {
@@ -551,6 +557,21 @@ async fn the_oldest_notices_go_while_a_disk_is_short_but_no_fresh_ones() {
         sink.away.store(false, Ordering::Relaxed);
         run.until(|run| run.store.len() == 0 && run.heard().last() == Some(&100)).await;
         assert!(run.heard().is_sorted() && run.heard().len() > 50);
+        run.end().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_notice_expires_while_clocks_differ() {
+    for clocks_differ in [false, true] {
+        let (store, sink) = (Arc::<Memory>::default(), Arc::new(Sink::default()));
+        store.age_ms.store(25 * 3_600_000, Ordering::Relaxed);
+        store.clocks_differ.store(clocks_differ, Ordering::Relaxed);
+        sink.away.store(true, Ordering::Relaxed);
+        let run = Run::start(Rules::Online, &store, &sink);
+        run.online(1, 0);
+        sleep(Duration::from_secs(200)).await;
+        assert_eq!(store.len(), usize::from(clocks_differ));
         run.end().await;
     }
 }

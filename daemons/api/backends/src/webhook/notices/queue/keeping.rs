@@ -6,7 +6,7 @@ use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 use tokio::time::Instant;
 use wk_journal::limits::BACKLOG_AGE;
-use wk_journal::spool::{Item, Place, Row, Unwritten, rows};
+use wk_journal::spool::{Item, Oldest, Place, Row, Unwritten, rows};
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
 
@@ -159,13 +159,11 @@ impl NoticeQueue {
     /// Removes rows that are too old, and the oldest rows if the spool exceeds its size limit. While the disk is nearly full, each call shrinks the
     /// spool by a tenth, but keeps rows younger than `BACKLOG_AGE`.
     pub(super) async fn cut(&mut self) {
-        let ago = |age| now_ms().saturating_sub(millis(age));
-        let too_old = ago(SPOOL_AGE_MAX);
-        let backlog = ago(BACKLOG_AGE);
+        let backlog = now_ms().saturating_sub(millis(BACKLOG_AGE));
         let mut bytes_max = None;
         let mut lost = 0;
         while Instant::now() >= self.store_at {
-            let oldest = match self.store.oldest(None, CUT_ROWS).await {
+            let oldest = match self.oldest(None, CUT_ROWS).await {
                 Ok(oldest) => oldest,
                 Err(err) => {
                     self.failed(&err);
@@ -178,7 +176,7 @@ impl NoticeQueue {
             let before = self.gone.len();
             for row in oldest.rows {
                 let is_surplus = bytes > SPOOL_BYTES_MAX || bytes > bytes_max && row.place.0 < backlog;
-                if !is_surplus && row.place.0 >= too_old {
+                if !is_surplus && row.place.0 >= self.too_old_ms {
                     break;
                 }
                 // Rows that are in memory are removed when their request has ended.
@@ -203,19 +201,26 @@ impl NoticeQueue {
         }
     }
 
+    /// Reads rows, and updates the time before which rows have expired. None expires while the clock of this node may be wrong.
+    async fn oldest(&mut self, after: Option<Place>, limit: u32) -> Result<Oldest, CallError> {
+        let oldest = self.store.oldest(after, limit).await?;
+        self.too_old_ms = if oldest.clocks_differ { 0 } else { now_ms().saturating_sub(millis(SPOOL_AGE_MAX)) };
+        Ok(oldest)
+    }
+
     /// Reads the next rows. Removes rows that are too old or above the limit, and queues the others.
     async fn read(&mut self) {
         let open = self.open.keys().filter(|place| Some(**place) > self.read_upto).count();
         let limit = SPOOL_PAGE_ROWS + u32::try_from(open).unwrap_or(0);
-        let oldest = match self.store.oldest(self.read_upto, limit.min(1_000)).await {
+        let oldest = match self.oldest(self.read_upto, limit.min(1_000)).await {
             Ok(oldest) => oldest,
             Err(err) => return self.failed(&err),
         };
-        let (mut bytes, too_old) = (oldest.bytes, now_ms().saturating_sub(millis(SPOOL_AGE_MAX)));
+        let mut bytes = oldest.bytes;
         let (mut found, last) = (false, oldest.rows.last().map(|row| row.place));
         for row in oldest.rows.into_iter().filter(|row| !self.open.contains_key(&row.place)).collect::<Vec<_>>() {
             found = true;
-            if bytes > SPOOL_BYTES_MAX || row.place.0 < too_old {
+            if bytes > SPOOL_BYTES_MAX || row.place.0 < self.too_old_ms {
                 bytes = bytes.saturating_sub(row.bytes);
                 self.metrics.webhook_lost.inc_by(row.items.map_or(1, |items| u64::try_from(items.len()).unwrap_or(0)));
                 self.open.insert(row.place, 0);

@@ -124,8 +124,7 @@ impl Engine {
     /// [`OpenError`]. No part of the node keeps running then.
     pub async fn open(config: &Config, metrics: &Metrics, reached: impl Fn(Stage)) -> Result<Self, OpenError> {
         let waits = |why: String| reached(Stage::Waits(why));
-        let (links, cluster) = find_cluster(config, &reached).await?;
-        let (opened, links) = open_folders(config, links, cluster, &reached).await?;
+        let (opened, links) = open_folders(config, &reached).await?;
         let writer = LogWriter::start(Arc::new(opened.log.clone()), WriterOptions::default()).map_err(OpenError::Threads)?;
         reached(Stage::Store);
 
@@ -299,14 +298,9 @@ fn explain_loss(error: OpenError, raft_folder: &Path) -> OpenError {
     }
 }
 
-/// Opens the databases of this node. Unless the node is alone, also connects to the other nodes. `links` and `cluster` are the results of
-/// [`find_cluster`].
-async fn open_folders(
-    config: &Config,
-    links: Option<Links>,
-    cluster: Option<String>,
-    reached: &impl Fn(Stage),
-) -> Result<(Opened, Option<Links>), OpenError> {
+/// Opens the databases of this node. Unless the node is alone, also connects to the other nodes.
+async fn open_folders(config: &Config, reached: &impl Fn(Stage)) -> Result<(Opened, Option<Links>), OpenError> {
+    let (links, cluster) = find_cluster(config, reached).await?;
     let settings = config.clone();
     let opened = spawn_blocking(move || open_databases(&settings, cluster.as_deref())).await.map_err(OpenError::Thread)??;
     let members = Members::stored(&opened.db).map_err(OpenError::Read)?;

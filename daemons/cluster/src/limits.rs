@@ -167,6 +167,10 @@ pub const PEER_SILENT_MAX: Duration = Duration::from_secs(10);
 pub const PEER_UNACKED_MAX: Duration = Duration::from_millis(1_500);
 /// Time limit of the handshake between two nodes.
 pub const PEER_HELLO_MAX: Duration = Duration::from_secs(3);
+/// Time that a node may take to connect to this one after a start, if this one has reached it: a pause between two attempts, and a handshake.
+pub const FIRST_STATE_MAX: Duration = Duration::from_secs(5);
+/// After a pause of this length in this process, all other nodes seem silent. They then get the same time again to confirm a message.
+pub const STALL: Duration = Duration::from_secs(1);
 /// Delay before the next address of a node is dialled in parallel.
 pub const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(300);
 /// Time limit of the answer to a node that asks to join.
@@ -232,7 +236,7 @@ pub const AWAY_AFTER: Duration = Duration::from_secs(2);
 pub const DOUBT_AFTER: Duration = Duration::from_secs(1);
 /// Largest accepted difference between the clocks of two nodes. Unit: ms.
 pub const CLOCK_APART_MS: i64 = 2_000;
-/// Retention is paused while the clock of another node differs by more than this. Unit: ms.
+/// Retention and the expiry of waiting events are paused while the clock of another node differs by more than this. Unit: ms.
 pub const RETENTION_CLOCK_APART_MS: u64 = 60_000;
 /// The clock of a silent node counts for this long after its last message.
 pub const CLOCK_KNOWN_FOR: Duration = Duration::from_secs(3_600);
@@ -264,6 +268,10 @@ pub const PEER_FRAME_BYTES_MAX: usize = 64 << 20;
 pub const APPENDS_UNANSWERED: usize = 64;
 
 const _: () = assert!(TUNNEL_HANDSHAKES_MAX * MEMBERS_IN_CLUSTER < PEER_NEWCOMERS_MAX, "handshakes of members do not abort each other");
+const _: () = assert!(
+    wk_rpc::limits::RECONNECT_MAX.as_millis() + PEER_HELLO_MAX.as_millis() < FIRST_STATE_MAX.as_millis(),
+    "a node that is alive connects in time"
+);
 const _: () = assert!(PEER_FRAME_BYTES_MAX > 8 * ENTRY_BYTES_MAX, "an append has room for several entries");
 const _: () = assert!(MESSAGE_BYTES_MAX + CHANNEL_ID_BYTES_MAX + 64 < ENTRY_BYTES_MAX, "one message must fit one entry");
 const _: () = assert!(

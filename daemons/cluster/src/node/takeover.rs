@@ -27,8 +27,8 @@ use super::members::{Change, Member, Members};
 use super::steward::{Nodes, Steward, has_copy, is_close};
 use crate::ids::IdService;
 use crate::limits::{
-    ANNOUNCE_STOP_MAX, ASK_AGAIN, BACK_WITHIN, CANNOT_LEAD_MAX, CLOCK_WRONG_MAX, LEADERLESS_MAX, STATE_EVERY, STEP_MAX, STEPS_AT_ONCE,
-    TAKEOVER_EVERY, WITHOUT_OTHERS_LEASES,
+    ANNOUNCE_STOP_MAX, ASK_AGAIN, BACK_WITHIN, CANNOT_LEAD_MAX, CLOCK_WRONG_MAX, LEADERLESS_MAX, STALL, STATE_EVERY, STEP_MAX,
+    STEPS_AT_ONCE, TAKEOVER_EVERY, WITHOUT_OTHERS_LEASES,
 };
 use candidates::{Stand, Unfit, is_late, is_lost, silence_max, stands, successors};
 
@@ -80,6 +80,10 @@ struct Watch {
     met: HashMap<NodeId, Instant>,
     /// Lost nodes whose clients were already declared lost.
     parted: HashSet<NodeId>,
+    /// Lost nodes, each with the time from which its clients may be declared lost.
+    suspects: HashMap<NodeId, Instant>,
+    /// Start of the previous round.
+    previous: Option<Instant>,
     /// Time since which the clock of this node has been wrong.
     wrong_clock: Option<Instant>,
 }
@@ -119,11 +123,13 @@ impl Takeover {
     pub async fn run(self, stop: CancellationToken) {
         let (mut watch, began) = (Watch::default(), Instant::now());
         loop {
+            let round = Instant::now();
             // Cancel-safe: an interrupted step is repeated in the next round.
             tokio::select! {
                 () = self.look(&mut watch, began) => {}
                 () = stop.cancelled() => return,
             }
+            watch.previous = Some(round);
             let pause = if watch.gone.is_some() { TAKEOVER_EVERY } else { STATE_EVERY };
             tokio::select! {
                 () = sleep(pause) => {}
@@ -147,8 +153,9 @@ impl Takeover {
     }
 
     async fn look(&self, watch: &mut Watch, began: Instant) {
-        let Nodes { node: us, shards, group: node_group, agreed, .. } = self.nodes();
+        let Nodes { node: us, shards, group: node_group, agreed, gate } = self.nodes();
         let (members, groups) = (agreed.members(), shards.groups().list());
+        gate.set_clocks_differ(self.steward.clocks().are_far_apart());
         let Some(home) = members.home() else { return };
         // Disable elections by raft timers, because several candidates would split the votes.
         groups.iter().for_each(|group| group.stand_alone(false));
@@ -207,7 +214,11 @@ impl Takeover {
     /// Declares the clients of a silent node lost, so that the cluster no longer waits for them. The node learns of it when it is back.
     async fn go_on_without(&self, members: &Members, lost: impl Fn(NodeId) -> bool, watch: &mut Watch) {
         watch.parted.retain(|id| lost(*id));
-        let silent = members.list().iter().find(|member| lost(member.id) && !watch.parted.contains(&member.id));
+        watch.suspects.retain(|id, _| lost(*id));
+        let now = Instant::now();
+        let grace = if watch.previous.is_some_and(|previous| now - previous > STALL) { STALL } else { Duration::ZERO };
+        let mut is_due = |id: NodeId| lost(id) && *watch.suspects.entry(id).or_insert(now + grace) <= now;
+        let silent = members.list().iter().find(|member| is_due(member.id) && !watch.parted.contains(&member.id));
         let Some(Member { id, losses, .. }) = silent else { return };
         // Propose this even if the clients already seem to be declared lost. The node's last state may not have arrived, so the node may have new
         // clients.

@@ -242,6 +242,7 @@ impl Links {
     #[must_use]
     pub fn seen(&self, node: NodeId) -> Seen {
         let mut seen = self.shared.state.lock().seen(std::time::Instant::now(), node);
+        seen.is_reached = self.shared.callers.lock().contains_key(&node);
         // Show the address that has answered, because a node in a container may report a wrong one.
         if let (Some(said), Some(reached)) = (&mut seen.said, self.shared.places.borrow().reached(node)) {
             reached.clone_into(&mut said.address);

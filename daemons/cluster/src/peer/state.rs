@@ -10,6 +10,7 @@ use wk_proto::peer::v1 as pb;
 use wk_types::NodeId;
 
 use super::processes::is_gateway;
+use crate::limits::FIRST_STATE_MAX;
 
 /// Number of sent messages whose send time is remembered. This covers the last few seconds.
 const NUMBERS_KEPT: usize = 64;
@@ -74,9 +75,18 @@ pub struct Seen {
     pub clock_ms: i64,
     /// Reason why we cannot connect to the node. Empty: we can.
     pub unreached: String,
+    /// Whether our connection to the node is open. Its state arrives on the connection that it opens to us.
+    pub is_reached: bool,
     /// Set while the node's cluster daemon has restarted but is not ready yet. Contains the time since the old process ended, and the announced
     /// length of the absence.
     pub resumes: Option<(Duration, Duration)>,
+}
+
+impl Seen {
+    /// Whether the node is alive, and may still be connecting to this process, which started `up` ago.
+    pub fn is_awaited(&self, up: Duration) -> bool {
+        self.silent.is_none() && self.is_reached && up < FIRST_STATE_MAX
+    }
 }
 
 /// States of all other nodes, as this node knows them.
@@ -145,7 +155,7 @@ impl State {
         let Some(other) = self.others.get(&node) else { return Seen { unreached, ..Seen::default() } };
         let resumes = other.ended.map(|ended| (now.duration_since(ended.at), Duration::from_millis(ended.back_within_ms)));
         let silent = Some(now.duration_since(other.silent_since()));
-        Seen { said: Some(other.said.clone()), silent, clock_ms: other.clock_ms, unreached, resumes }
+        Seen { said: Some(other.said.clone()), silent, clock_ms: other.clock_ms, unreached, is_reached: false, resumes }
     }
 
     /// Announces in all further messages that this node will soon be away for this time.

@@ -29,7 +29,7 @@ use crate::node::around::Around;
 use crate::node::members::{Change, Member, Members, has_left};
 use crate::node::steward::Nodes;
 use crate::node::{Layout, Steward};
-use crate::peer::{Links, Seen};
+use crate::peer::{Links, Neighbour, Seen};
 use crate::rpc::outlook;
 use allowed::{away, is_needed, no_other_serves, stands_still, too_thin};
 use describe::{cuts, gets_nothing, leads_to, state, twin, waits};
@@ -83,7 +83,8 @@ impl NodesService {
                 said = trouble;
                 // After a restart, wait until every node has sent its state. If a process were missing in the table for a moment, messages in flight
                 // to it would be lost.
-                if around.unheard == 0 || began.elapsed() > AWAY_AFTER {
+                let is_awaited = |other: Neighbour| steward.links().seen(other.node).is_awaited(began.elapsed());
+                if around.unheard == 0 || began.elapsed() > AWAY_AFTER && !steward.links().neighbours().into_iter().any(is_awaited) {
                     processes.deliver_to(around.gateways());
                     self.around.send_if_modified(|known| known.replace(around.table.clone()) != Some(around.table));
                 }

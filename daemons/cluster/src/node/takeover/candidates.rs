@@ -27,7 +27,7 @@ fn patience(lease: Duration, back: Duration) -> Duration {
 /// Whether a node is lost. A node that has never sent a message counts as silent for `up`, the uptime of this process.
 pub(super) fn is_lost(seen: &Seen, lease: Duration, up: Duration) -> bool {
     let back = seen.said.as_ref().map_or(0, |said| said.back_within_ms);
-    seen.silent.unwrap_or(up) > patience(lease, Duration::from_millis(back))
+    !seen.is_awaited(up) && seen.silent.unwrap_or(up) > patience(lease, Duration::from_millis(back))
 }
 
 /// Whether the cluster daemon of the serving node has restarted, and needs longer to lead its groups than a takeover would take.
@@ -95,6 +95,9 @@ mod tests {
         assert!(!lost(&seen(14_000, 15_000)) && lost(&seen(15_001, 15_000)));
         assert!(!lost(&Seen::default()), "the node may still be starting, like this one");
         assert!(is_lost(&Seen::default(), LEASE, Duration::from_secs(3)));
+        let reached = Seen { is_reached: true, ..Seen::default() };
+        assert!(!is_lost(&reached, LEASE, Duration::from_secs(4)), "it is alive, and has yet to connect to this restarted node");
+        assert!(is_lost(&reached, LEASE, Duration::from_secs(6)) && lost(&Seen { is_reached: true, ..seen(2_100, 0) }));
     }
 
     #[test]

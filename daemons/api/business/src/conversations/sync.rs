@@ -166,15 +166,15 @@ async fn page_of(
     limit: u32,
 ) -> Result<Selection, NodeError> {
     let (uid, unread, excluded) = (request.uid.as_str(), wants_unread(request), &request.exclude_channel_types.0);
-    // Devices of one user may read lists with different filters at the same time.
-    let list = format!("{:?} {uid}", filter_first.then(|| (unread, excluded.iter().collect::<BTreeSet<_>>())));
+    // Devices of one user may read lists with different filters and page sizes at the same time.
+    let list = format!("{} {:?} {uid}", request.page_size, filter_first.then(|| (unread, excluded.iter().collect::<BTreeSet<_>>())));
     // All conversations may fit on the first page.
     let most = if request.page == 1 { page(user_max, 1, request.page_size).end } else { user_max };
     if request.page <= 1
         && let Some(news) = news(node, news_of(request, most, limit)).await?
     {
-        // Later pages are empty, which is cheap to answer. But another device may still need the order that it has begun to read.
-        if request.page == 1 && turns.kept(&list).is_none() {
+        // Later pages are empty. Without news, the user may have more conversations than this, and another device may be reading their pages.
+        if request.page == 1 && (!news.is_empty() || turns.kept(&list).is_none()) {
             turns.keep(&list, Vec::new());
         }
         return Ok(Selection::All(news));

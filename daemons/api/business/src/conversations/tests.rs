@@ -354,3 +354,18 @@ async fn a_user_gets_no_empty_page_before_an_unread_conversation() {
     // Two devices read their lists at the same time.
     assert_eq!([page(1, 1).await, page(1, 0).await, page(2, 1).await, page(2, 0).await, page(3, 1).await], ["c", "e", "a", "d", ""]);
 }
+
+#[tokio::test]
+async fn a_list_that_has_shrunk_to_one_page_has_no_second_one() {
+    let side = Side::new(0);
+    for channel in ["a", "b"] {
+        join_with_message(&side, channel, 0);
+    }
+    let page = async |page| {
+        let request = ConversationSync { uid: "u1".into(), msg_count: 1, page, page_size: 1, ..ConversationSync::default() };
+        ids(sync(&side.world, &side.turns, 1000, request).await.unwrap()).concat()
+    };
+    assert_eq!([page(1).await, page(2).await], ["b", "a"]);
+    side.world.change("u1", &group("b"), pb::ConversationChange { how: pb::How::Leave.into(), ..Default::default() });
+    assert_eq!([page(1).await, page(2).await], ["a", ""]);
+}

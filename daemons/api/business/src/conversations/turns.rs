@@ -64,7 +64,7 @@ impl Turns {
         Turn { _user: user, _all: room::Turn::new(all) }
     }
 
-    /// Keeps the order of a user's conversations for the next pages. `list` identifies the user and the filters.
+    /// Keeps the order of a user's conversations for the next pages. `list` identifies the user, the filters and the page size.
     pub fn keep(&self, list: &str, order: Vec<ChannelKey>) {
         self.0.orders.lock().put(list, order.into(), Instant::now());
     }
